@@ -4,6 +4,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -80,7 +81,7 @@ def iter_crash_states(directory: Path, work: Callable[[CaFixture], object]) -> I
         certs = CaFixture(directory.with_name(f"interrupted-{crash_point}"))
         if directory.exists():
             shutil.copytree(directory, certs.path)
-        if not run_until_crash(crash_point, lambda certs=certs: work(certs)):  # type: ignore[misc]
+        if not run_until_crash(crash_point, partial(work, certs)):
             assert crash_point > 5
             return
         yield certs

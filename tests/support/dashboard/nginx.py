@@ -37,7 +37,7 @@ def run_proxy(directory: Path, dashboard_port: int, other_port: int) -> Iterator
     )
     log = directory / "nginx.out"
     with log.open("wb") as output:
-        command = [str(find_nginx()), "-p", directory, "-c", directory / "nginx.conf"]
+        command = [str(find_nginx()), "-p", str(directory), "-c", str(directory / "nginx.conf")]
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
     try:
         wait_until(lambda: _is_listening(port) or process.poll() is not None, "nginx to listen")

@@ -39,7 +39,7 @@ class GrpcClient:
         if ca is None:
             self.channel = grpc.insecure_channel(address, options)
         else:
-            files = [path and path.read_bytes() for path in (ca, key, cert)]
+            files = [path.read_bytes() if path else None for path in (ca, key, cert)]
             self.channel = grpc.secure_channel(
                 address, grpc.ssl_channel_credentials(*files), options
             )
@@ -54,11 +54,11 @@ class GrpcClient:
         self, method: str, /, timeout: float = WAIT_TIMEOUT_S, **request: Any
     ) -> MessageDict:
         rpc = METHODS[method]
-        stub = self.channel.unary_unary(rpc.grpc_path)
+        stub: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self.channel.unary_unary(rpc.grpc_path)
         try:
             reply = stub(encode(rpc.request, request), timeout, tuple(self.metadata.items()))
         except grpc.RpcError as error:
-            raise EtcdError(error.code().value[0], error.details()) from None
+            raise _to_etcd_error(error) from None
         return decode(rpc.response, reply)
 
     def stream(
@@ -79,9 +79,11 @@ class Stream(Iterator[MessageDict]):
     def __init__(self, client: GrpcClient, method: str, timeout: float) -> None:
         self._method = METHODS[method]
         self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
+        stub: grpc.StreamStreamMultiCallable[bytes, bytes]
         stub = client.channel.stream_stream(self._method.grpc_path)
         self._call = stub(iter(self._requests.get, None), timeout, tuple(client.metadata.items()))
-        self._call.add_done_callback(lambda _: self.half_close())
+        # The call is also a `grpc.Future`, which the type stubs omit.
+        self._call.add_done_callback(lambda _: self.half_close())  # type: ignore[attr-defined]
 
     def __enter__(self) -> "Stream":
         return self
@@ -93,7 +95,7 @@ class Stream(Iterator[MessageDict]):
         try:
             return decode(self._method.response, next(self._call))
         except grpc.RpcError as error:
-            raise EtcdError(error.code().value[0], error.details()) from None
+            raise _to_etcd_error(error) from None
 
     def send(self, **request: Any) -> None:
         self._requests.put(encode(self._method.request, request))
@@ -103,6 +105,10 @@ class Stream(Iterator[MessageDict]):
 
     def cancel(self) -> None:
         self._call.cancel()
+
+
+def _to_etcd_error(error: grpc.RpcError) -> EtcdError:
+    return EtcdError(error.code().value[0], error.details() or "")
 
 
 class JsonClient:
@@ -147,4 +153,5 @@ class Endpoint:
         return GrpcClient(self.address, ca=self.ca)
 
     def json(self) -> JsonClient:
-        return JsonClient(self.address, self.ca and ssl.create_default_context(cafile=self.ca))
+        tls = ssl.create_default_context(cafile=self.ca) if self.ca else None
+        return JsonClient(self.address, tls)

@@ -127,5 +127,6 @@ async def expect_error(work: Awaitable[object]) -> CallError:
     """Await a call that must fail, and return the status that an etcd client would receive."""
     with pytest.raises((EtcdError, RequestError)) as caught:
         await work
-    error = caught.value if isinstance(caught.value, EtcdError) else to_etcd_error(caught.value)
+    error = to_etcd_error(caught.value) if isinstance(caught.value, RequestError) else caught.value
+    assert isinstance(error, EtcdError)
     return CallError(error.code, error.message)

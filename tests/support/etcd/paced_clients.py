@@ -267,7 +267,9 @@ class _GrpcClient:
         for event in self._h2.receive_data(self._socket.client_read(size)):
             if isinstance(event, events.DataReceived):
                 self._unread_bytes[event.stream_id] += len(event.data)
-            elif status := dict(getattr(event, "headers", ())).get(b"grpc-status"):
+            elif isinstance(event, events.ResponseReceived | events.TrailersReceived) and (
+                status := dict(event.headers).get(b"grpc-status")
+            ):
                 self._calls[event.stream_id].outcome = int(status)
         for call in self._calls.values():
             if call.outcome is None and self._socket.is_closed:

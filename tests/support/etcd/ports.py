@@ -1,6 +1,7 @@
 """The etcd ports of a test cluster: their options, certificates and clients."""
 
 import ssl
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -77,7 +78,7 @@ class EtcdPorts:
             tls = self.tls(None if self._is_open else CertFiles(*self.other.issue("probe")))
         for name in names or self._cluster.names:
             wait_until(
-                lambda name=name: self._is_healthy(name, tls),
+                partial(self._is_healthy, name, tls),
                 f"the etcd port is healthy; see {self._cluster.log_path(name)}",
                 timeout_s=self._cluster.wait_timeout_s,
             )

@@ -77,11 +77,11 @@ def run_proxy(
     file = directory / "proxy.conf"
     if name == "haproxy":
         file.write_text(_edit(config, {"bind :2379": f"bind {address}"}))
-        arguments = ["-n", "500", "-f", file]
+        arguments = ["-n", "500", "-f", str(file)]
     else:
         config = _edit(config, {"listen 2379": f"listen {address}"})
         file.write_text(_NGINX_MAIN_CONFIG.format(config))
-        arguments = ["-p", directory, "-e", "stderr", "-c", file]
+        arguments = ["-p", str(directory), "-e", "stderr", "-c", str(file)]
 
     def is_listening() -> bool:
         assert process.poll() is None, f"{name} has exited; see its output"

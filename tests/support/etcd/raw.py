@@ -118,7 +118,9 @@ def read_trailers(connection: socket.socket) -> Iterator[dict[str, str]]:
     decoder = Decoder()
     for kind, flags, _, payload in read_frames(connection):
         if kind == HEADERS:
-            headers = dict(decoder.decode(payload))
+            headers = {
+                name.decode(): value.decode() for name, value in decoder.decode(payload, raw=True)
+            }
             if flags & END_STREAM:
                 yield headers
 

@@ -12,6 +12,7 @@ import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 # A command prefix that drops the capabilities after a privileged wrapper such as `ip netns exec`.
@@ -20,7 +21,6 @@ DAC_OVERRIDE = 1 << 1
 
 _ROOT = Path(__file__).parents[3]
 _IS_LINUX = os.name == "posix" and Path("/proc/self/status").exists()
-_LIBC = ctypes.CDLL(None, use_errno=True) if _IS_LINUX else None
 _CAPSET_VERSION = 0x20080522
 _PR_GET_SECUREBITS = 27
 _PR_SET_SECUREBITS = 28
@@ -44,7 +44,7 @@ def drop_capabilities() -> None:
     """
     if not _IS_LINUX or not (permitted := capabilities("CapPrm")):
         return
-    if _LIBC.prctl(_PR_GET_SECUREBITS, 0, 0, 0, 0) & _SECBIT_NOROOT:
+    if _libc().prctl(_PR_GET_SECUREBITS, 0, 0, 0, 0) & _SECBIT_NOROOT:
         return  # Dropping them a second time would lose them for good.
     can_regain = _prctl(_PR_SET_SECUREBITS, _SECBIT_NOROOT)
     _set_capabilities(effective=0, permitted=permitted, inheritable=0)
@@ -75,7 +75,7 @@ def privileges() -> Iterator[None]:
         yield
         return
     effective, permitted, inheritable = map(capabilities, ("CapEff", "CapPrm", "CapInh"))
-    secure_bits = _LIBC.prctl(_PR_GET_SECUREBITS, 0, 0, 0, 0)
+    secure_bits = _libc().prctl(_PR_GET_SECUREBITS, 0, 0, 0, 0)
     _set_capabilities(permitted, permitted, inheritable)
     _prctl(_PR_SET_SECUREBITS, secure_bits & ~_SECBIT_NOROOT)
     try:
@@ -85,13 +85,18 @@ def privileges() -> Iterator[None]:
         _set_capabilities(effective, permitted, inheritable)
 
 
+@cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None, use_errno=True)
+
+
 def _prctl(option: int, arg2: int, arg3: int = 0) -> bool:
-    return bool(_LIBC.prctl(option, *map(ctypes.c_ulong, (arg2, arg3, 0, 0))) == 0)
+    return bool(_libc().prctl(option, *map(ctypes.c_ulong, (arg2, arg3, 0, 0))) == 0)
 
 
 def _set_capabilities(effective: int, permitted: int, inheritable: int) -> None:
     sets = (effective, permitted, inheritable)
     # capset(2) takes the low 32 bits of all three sets, followed by the high 32 bits.
     halves = [bits >> shift & 0xFFFF_FFFF for shift in (0, 32) for bits in sets]
-    if _LIBC.capset((ctypes.c_uint32 * 2)(_CAPSET_VERSION, 0), (ctypes.c_uint32 * 6)(*halves)):
+    if _libc().capset((ctypes.c_uint32 * 2)(_CAPSET_VERSION, 0), (ctypes.c_uint32 * 6)(*halves)):
         raise OSError(ctypes.get_errno(), "the tests cannot change their capabilities")

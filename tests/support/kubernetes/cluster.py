@@ -48,10 +48,13 @@ class Cluster:
 
     def start(self, *command: str) -> subprocess.Popen[str]:
         """Like `run`, but return the running process, with pipes for stdin and stdout."""
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         with privileges():
             return subprocess.Popen(
-                [*self._command_prefix, *command], env=self._environment, **pipes
+                [*self._command_prefix, *command],
+                env=self._environment,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                text=True,
             )
 
     def load(self, image: str) -> None:
@@ -110,15 +113,17 @@ def temporary_cluster(**variables: str) -> Iterator[Path]:
     """
     check_machine(**variables)
     directory = Path(tempfile.mkdtemp(prefix="dkv-kubernetes-"))
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with privileges():
         script = subprocess.Popen(
             [*_SCRIPT, "hold", directory],
             start_new_session=True,
             env=os.environ | variables,
-            **pipes,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
         )
     with script:
+        assert script.stdout is not None
         assert script.stdout.readline() == "up\n", f"Kubernetes did not start: see {directory}/log"
         yield directory
     assert script.returncode == 0, f"Kubernetes did not stop: sh {_SCRIPT[1]} down {directory}"

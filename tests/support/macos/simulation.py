@@ -6,7 +6,7 @@ would otherwise load extensions that only exist on macOS.
 If the file `syncs.log` exists in the virtual environment, it records how each file was synced.
 """
 
-import _signal
+import _signal  # type: ignore[import-not-found]
 import _socket
 import _sqlite3
 import ctypes
@@ -21,6 +21,7 @@ import sys
 import time
 from contextlib import suppress
 from functools import cache, partial
+from typing import Any
 
 _MISSING_ATTRIBUTES = {
     os: "fdatasync posix_fallocate posix_fadvise memfd_create pipe2 waitid pidfd_open eventfd "
@@ -73,7 +74,7 @@ def _check_path(path: object, *, creates: bool = False) -> None:
             _fail(errno.EILSEQ, path)
 
 
-def _audit(event: str, args: tuple) -> None:
+def _audit(event: str, args: tuple[Any, ...]) -> None:
     if event == "open":
         _check_path(args[0], creates=bool(args[2] & os.O_CREAT))
     elif event in ("os.listdir", "os.scandir", "os.mkdir"):
@@ -89,7 +90,7 @@ def _audit(event: str, args: tuple) -> None:
 def _hide_paths_from_stat() -> None:
     real_stat = os.stat
 
-    def stat(path, **options):
+    def stat(path: Any, **options: Any) -> os.stat_result:
         _check_path(path)
         return real_stat(path, **options)
 
@@ -124,7 +125,7 @@ def _imitate_syncs() -> None:
         real_fsync(fd)
         _record_sync(method, os.readlink(f"/proc/self/fd/{fd}"))
 
-    def control(fd, command, argument=0):
+    def control(fd: Any, command: int, argument: Any = 0) -> Any:
         if command == _F_FULLFSYNC:
             return sync("F_FULLFSYNC", fd)
         if command == _F_PREALLOCATE:
@@ -133,28 +134,27 @@ def _imitate_syncs() -> None:
         return real_fcntl(fd, command, argument)
 
     os.fsync = partial(sync, "fsync")
-    fcntl.fcntl = control
-    fcntl.F_FULLFSYNC = _F_FULLFSYNC
+    vars(fcntl).update(fcntl=control, F_FULLFSYNC=_F_FULLFSYNC)
     if os.path.exists(_SYNC_LOG):
-        _sqlite3.connect = partial(_sqlite3.connect, factory=_RecordingConnection)
+        vars(_sqlite3).update(connect=partial(_sqlite3.connect, factory=_RecordingConnection))
 
 
 def _imitate_tcp_counters() -> None:
     real_getsockopt = ctypes.PyDLL(None).getsockopt
     linux_option = _socket.TCP_INFO
 
-    def getsockopt(fd, level, option, output, _size):
+    def getsockopt(fd: int, level: int, option: int, output: Any, _size: object) -> int:
         assert option == _TCP_CONNECTION_INFO
         info = ctypes.create_string_buffer(136)
         size = ctypes.c_uint32(len(info))
-        result = real_getsockopt(fd, level, linux_option, info, ctypes.byref(size))
+        result: int = real_getsockopt(fd, level, linux_option, info, ctypes.byref(size))
         # Move the bytes sent and received from their offsets on Linux to those on macOS.
         converted = struct.pack("64xQ16xQ", *struct.unpack("120xQQ", info))
         ctypes.memmove(output, converted, len(converted))
         return result
 
-    _socket.TCP_CONNECTION_INFO = _TCP_CONNECTION_INFO
-    ctypes.PyDLL.getsockopt = staticmethod(getsockopt)
+    vars(_socket).update(TCP_CONNECTION_INFO=_TCP_CONNECTION_INFO)
+    ctypes.PyDLL.getsockopt = staticmethod(getsockopt)  # type: ignore[attr-defined]
 
 
 def _imitate_open_file_limit() -> None:
@@ -165,12 +165,12 @@ def _imitate_open_file_limit() -> None:
     if hard < _OPEN_MAX:  # A test has set a limit of its own.
         return
 
-    def get_limit(kind):
+    def get_limit(kind: int) -> tuple[int, int]:
         limits = real_get(kind)
         is_default = kind == resource.RLIMIT_NOFILE and limits[1] == hard
         return (limits[0], resource.RLIM_INFINITY) if is_default else limits
 
-    def set_limit(kind, limits):
+    def set_limit(kind: int, limits: tuple[int, int]) -> None:
         if kind == resource.RLIMIT_NOFILE and limits[1] == resource.RLIM_INFINITY:
             if not 0 <= limits[0] <= _OPEN_MAX:
                 raise ValueError("current limit exceeds maximum limit")

@@ -4,7 +4,7 @@ Operands are derived from the reference model's state, so that conditions are of
 """
 
 from random import Random
-from typing import Any
+from typing import Any, TypeVar
 
 import msgpack
 
@@ -14,6 +14,8 @@ from dkv._protocol.schema import RawOp
 from dkv._protocol.txn import RELATIONS, TARGETS
 from tests.support.model.interpreter import Item
 from tests.support.model.store import ModelStore
+
+T = TypeVar("T")
 
 ROOT = b"app/txn/"
 PREFIXES = [ROOT + name for name in (b"a/", b"b/", b"c/")]
@@ -94,14 +96,14 @@ class TxnGenerator:
             case "get":
                 return operation(name, key=item.key, revision=self._revision())
         start, end = self._range()
-        flags = {flag: self._maybe(True) for flag in ("keys_only", "count_only")}
+        flags: dict[str, Any] = {flag: self._maybe(True) for flag in ("keys_only", "count_only")}
         # With `full`, each item includes its author, time and lease.
         flags |= {"full": rng.random() < 0.5, "limit": self._maybe(2)}
         return operation("list", start=start, end=end, revision=self._revision(), **flags)
 
     def _put_options(self) -> dict[str, Any]:
         rng = self._rng
-        options = {
+        options: dict[str, Any] = {
             flag: self._maybe(True, 0.05) for flag in ("ignore_lease", "ignore_value", "sequential")
         }
         options["lease"] = self._maybe(self._lease(exists=True), 0.3)
@@ -109,7 +111,7 @@ class TxnGenerator:
         is_empty = options["ignore_value"] and rng.random() < 0.9
         return options | {"value": b"" if is_empty else rng.choice(_VALUES)}
 
-    def _maybe(self, value: Any, chance: float = 0.1) -> Any:
+    def _maybe(self, value: T, chance: float = 0.1) -> T | None:
         """Return `value` with the given probability, and otherwise None."""
         return value if self._rng.random() < chance else None
 
@@ -131,7 +133,7 @@ class TxnGenerator:
     def _lease(self, *, exists: bool) -> int:
         """Return a lease id that usually does or does not exist, as requested."""
         candidates = [lease for lease in _LEASES if (lease in self._model.ttls) == exists]
-        return int(self._rng.choice(self._maybe(_LEASES) or candidates or _LEASES))
+        return self._rng.choice(self._maybe(_LEASES) or candidates or _LEASES)
 
     def _revision(self) -> int | None:
         return self._maybe(max(self._model.revision - self._rng.randint(-1, 8), 0), 0.15)

@@ -55,7 +55,7 @@ class RejectedError(Exception):
     def __init__(self, code: str) -> None:
         super().__init__(code)
         self.code = code
-        self.txn_index = None
+        self.txn_index: int | None = None
 
     def matches(self, code: str, txn_index: int | None) -> bool:
         """Return whether dkv's error is consistent with this rejection."""

@@ -94,7 +94,9 @@ class Machine:
             self.write_script(f"/opt/{path}", script)
         for program in programs:
             self.write(f"/opt/bin/{program}", "")
-            self._mounts[f"opt/bin/{program}"] = Path(shutil.which(program))
+            executable = shutil.which(program)
+            assert executable, f"{program} is not installed"
+            self._mounts[f"opt/bin/{program}"] = Path(executable)
 
     def write(self, path: str, text: str, mode: int = 0o644) -> None:
         file = self.root / path.removeprefix("/")

@@ -27,7 +27,7 @@ class Shell:
         self, program: str, *args: str, env: dict[str, str] | None = None, **popen_options: Any
     ) -> subprocess.Popen[bytes]:
         command = [str(Path(sys.executable).with_name(program)), *args]
-        streams = {
+        streams: dict[str, Any] = {
             "stdin": subprocess.DEVNULL,
             "stdout": subprocess.PIPE,
             "stderr": subprocess.PIPE,

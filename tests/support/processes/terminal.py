@@ -56,6 +56,7 @@ class Terminal(ExitStack):
         """Start the next command in the background, and check its first lines of output."""
         command, expected_output = self.steps.pop(0)
         process = self._start(shlex.split(command))
+        assert process.stdout is not None
         assert [process.stdout.readline().rstrip() for _ in expected_output] == expected_output
         return process
 

@@ -37,10 +37,12 @@ class LinuxNode:
         return self.poll()
 
     def poll(self) -> int | None:
-        return _call_host("poll", self.pid)
+        returncode: int | None = _call_host("poll", self.pid)
+        return returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        return _call_host("wait", self.pid, timeout)
+        returncode: int = _call_host("wait", self.pid, timeout)
+        return returncode
 
     def terminate(self) -> None:
         _call_host("send_signal", self.pid, "SIGTERM")
@@ -105,6 +107,7 @@ def _run_pytest(python: str, arguments: list[str], url: str) -> int:
         stderr=subprocess.STDOUT,
         bufsize=0,
     ) as process:
+        assert process.stdout is not None
         shutil.copyfileobj(process.stdout, sys.stdout.buffer)
     return process.returncode
 

@@ -7,7 +7,7 @@ the seed still determines the order of all events.
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from greenlet import getcurrent, greenlet
 
@@ -28,12 +28,15 @@ async def run_blocking(function: Callable[[], T]) -> T:
             yielded = thread.throw(error)
         else:
             yielded = thread.switch(result)
-    return yielded
+    return cast(T, yielded)  # The last switch delivers the function's result.
 
 
 def wait(awaitable: Awaitable[T]) -> T:
     """Block the function that `run_blocking` has called until the result is ready."""
-    return getcurrent().parent.switch(awaitable)
+    task = getcurrent().parent
+    assert task is not None, "`wait` was called outside `run_blocking`"
+    result: T = task.switch(awaitable)
+    return result
 
 
 class SimulatedExecutor(Executor):

@@ -259,7 +259,7 @@ class ClientProcess:
         nodes: tuple[str, ...] = (),
     ) -> None:
         self._world = world
-        self.loop = VirtualLoop(world)
+        self.loop = VirtualLoop(world)  # type: ignore[abstract]  # It does no I/O.
         self.engine = SimulatedEngine(world, self.loop, name, certificate, nodes)
         self.kv: Any = client_class._from_engine(self.engine, 5.0, LINEARIZABLE)  # type: ignore[arg-type]
         driver = self.kv._driver

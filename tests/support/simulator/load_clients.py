@@ -34,6 +34,8 @@ class LoadClient:
         self.sequence = 0
         self.value = 0  # The last value that was sent.
         self.acknowledged = 0  # The last value that was acknowledged.
+        self._count = 0  # The shared counter, as this client last read it.
+        self._counter_revision = 0
         self.increments = 0
         self.unknown = 0  # Increments with an unknown outcome.
         self.done = 0  # Completed operations.

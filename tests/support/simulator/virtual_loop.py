@@ -7,12 +7,16 @@ exception that asyncio would only log fails the test.
 import asyncio
 import heapq
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Generator
+from contextvars import Context
 from itertools import count
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar, TypeVarTuple
 
 from dkv._limits import SECOND
 from tests.support.simulator.network import Network
+
+T = TypeVar("T")
+Args = TypeVarTuple("Args")
 
 # More callbacks than this at one virtual instant indicate a busy loop.
 _MAX_CALLBACKS = 100_000
@@ -77,15 +81,29 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def time(self) -> float:
         return self.now_us / SECOND
 
-    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:
+    def call_soon(
+        self, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
+    ) -> asyncio.Handle:
         self._ready.append(asyncio.Handle(callback, args, self, context))
         self._wake_at(self._world.now_us)
         return self._ready[-1]
 
-    def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
+    def call_later(
+        self,
+        delay: float,
+        callback: Callable[[*Args], object],
+        *args: *Args,
+        context: Context | None = None,
+    ) -> asyncio.TimerHandle:
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
-    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
+    def call_at(
+        self,
+        when: float,
+        callback: Callable[[*Args], object],
+        *args: *Args,
+        context: Context | None = None,
+    ) -> asyncio.TimerHandle:
         timer = asyncio.TimerHandle(when, callback, args, self, context)
         when_us = max(int(when * SECOND), self.now_us) + 1
         heapq.heappush(self._timers, _Timer(when_us, next(self._sequence), timer))
@@ -95,8 +113,10 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(self, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-        task = asyncio.Task(coroutine, loop=self, **options)
+    def create_task(
+        self, coro: Generator[Any, None, T] | Coroutine[Any, Any, T], **options: Any
+    ) -> asyncio.Task[T]:
+        task = asyncio.Task(coro, loop=self, **options)
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
         return task
@@ -150,7 +170,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             asyncio._set_running_loop(None)
 
     def _run_handle(self, handle: asyncio.Handle) -> None:
-        if isinstance(getattr(handle._callback, "__self__", None), asyncio.Task):
+        callback = handle._callback  # type: ignore[attr-defined]
+        if isinstance(getattr(callback, "__self__", None), asyncio.Task):
             self.task_steps += 1
             self.around_task_step()
             handle._run()

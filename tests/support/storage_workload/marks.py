@@ -28,7 +28,7 @@ class LogState(NamedTuple):
         base: The index of the last entry that was trimmed.
     """
 
-    index: int
+    index: int  # type: ignore[assignment]
     checksum: bytes
     term: int
     voted_for: int
@@ -57,7 +57,7 @@ class ApplyStarted(NamedTuple):
 class StateDurable(NamedTuple):
     """The state machine has reported that state.db holds everything up to this index."""
 
-    index: int
+    index: int  # type: ignore[assignment]
 
 
 class FatalErrorRaised(NamedTuple):

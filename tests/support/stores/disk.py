@@ -220,10 +220,10 @@ class SimDisk:
     # -- durable state -----------------------------------------------------------------------------
     def has_durable_entry(self, index: int, checksum: bytes) -> bool:
         """Return whether the entry is durable in the log, or has been trimmed from its start."""
-        hard_state = self._get_durable("hard", 0, self.hard_state)
+        hard_state: HardState | None = self._get_durable("hard", 0, self.hard_state)
         if self.undo or hard_state is None:
             return False
-        entry = self._get_durable("entry", index, self.entries.get(index))
+        entry: Entry | None = self._get_durable("entry", index, self.entries.get(index))
         # `base` is the last entry that was trimmed from the log.
         return entry.checksum == checksum if entry else index <= hard_state.base.index
 

@@ -52,11 +52,16 @@ def check_watches(
         assert change.revision == revision, f"a watch delivered {change} for revision {revision}"
     assert len(all_changes) == len(revisions), f"a watch did not end at revision {revisions[-1]}"
     writes = (op for op in history if op.is_known and not op.is_read_only)
-    missed = {Change(op.revision, op.key, op.value) for op in writes} - set(all_changes)
+    missed = set(map(_change_made_by, writes)) - set(all_changes)
     assert not missed, f"a watch missed the acknowledged write {min(missed)}"
     for prefix, changes in logs[1:]:
         expected = [change for change in all_changes if change.key.startswith(prefix)]
-        assert changes == expected, f"a watch on {prefix} differs: {set(changes) ^ set(expected)}"
+        assert changes == expected, f"a watch on {prefix!r} differs: {set(changes) ^ set(expected)}"
+
+
+def _change_made_by(write: RecordedOp) -> Change:
+    assert write.revision is not None, f"the acknowledged write {write} has no revision"
+    return Change(write.revision, write.key, write.value)
 
 
 def check_mutual_exclusion(holds: Iterable[Hold]) -> None:

@@ -88,8 +88,8 @@ class EtcdRecorder:
 
 def _execute(etcd: FailoverClient, operation: RecordedOp) -> dict[str, Any]:
     """Send an operation, and return the result fields of `RecordedOp` from the response."""
-    key = {"key": operation.key}
-    put = key | {"value": operation.value}
+    key: MessageDict = {"key": operation.key}
+    put: MessageDict = key | {"value": operation.value}
     if operation.op == "get":
         reply = etcd("KV.Range", **key)
         return {
@@ -123,15 +123,16 @@ def _execute(etcd: FailoverClient, operation: RecordedOp) -> dict[str, Any]:
 
 
 def _first_item(reply: MessageDict) -> MessageDict:
-    return reply.get("kvs", [{}])[0]
+    items: list[MessageDict] = reply.get("kvs", [{}])
+    return items[0]
 
 
 def _mod_revision(reply: MessageDict) -> int:
-    return _first_item(reply).get("mod_revision", 0)
+    return int(_first_item(reply).get("mod_revision", 0))
 
 
 def _header_revision(reply: MessageDict) -> int:
-    return reply["header"]["revision"]
+    return int(reply["header"]["revision"])
 
 
 # -- watches -------------------------------------------------------------------------------------
@@ -198,7 +199,7 @@ def hold_lock(
 
 def acquire_with_service(etcd: FailoverClient, lease: int) -> bytes:
     """Acquire the lock with the Lock service, and return the lock's key."""
-    return etcd("Lock.Lock", _random_timeout_s(etcd.rng), name=LOCK, lease=lease)["key"]
+    return bytes(etcd("Lock.Lock", _random_timeout_s(etcd.rng), name=LOCK, lease=lease)["key"])
 
 
 def acquire_with_recipe(etcd: FailoverClient, lease: int) -> bytes:
@@ -207,7 +208,7 @@ def acquire_with_recipe(etcd: FailoverClient, lease: int) -> bytes:
     is_new = {"key": key, "target": _COMPARE_CREATE, "create_revision": 0}
     put = {"request_put": {"key": key, "lease": lease}}
     create_revision = _header_revision(etcd("KV.Txn", compare=[is_new], success=[put]))
-    older = {
+    older: MessageDict = {
         "key": LOCK + b"/",
         "range_end": LOCK + b"0",
         "max_create_revision": create_revision - 1,

@@ -61,13 +61,16 @@ class WorkloadProcess:
     """
 
     def __init__(self, process: Popen[str], settings: Settings) -> None:
-        self._process = process
-        print(msgspec.json.encode(settings, enc_hook=str).decode(), file=process.stdin)
+        assert process.stdin is not None
+        assert process.stdout is not None
+        self._stdin = process.stdin
+        self._stdout = process.stdout
+        print(msgspec.json.encode(settings, enc_hook=str).decode(), file=self._stdin)
         self.wait_for_progress()
 
     def wait_for_progress(self) -> None:
         """Wait until every client has made progress, and update `report`."""
-        print(file=self._process.stdin, flush=True)
+        print(file=self._stdin, flush=True)
         self._read_report()
 
     @contextmanager
@@ -82,11 +85,11 @@ class WorkloadProcess:
 
     def finish(self) -> None:
         """Stop the workload, and assert that its checks pass."""
-        self._process.stdin.close()
+        self._stdin.close()
         self._read_report()
 
     def _read_report(self) -> None:
-        line = self._process.stdout.readline()
+        line = self._stdout.readline()
         assert line, "the workload has failed; see its standard error"
         self.report = msgspec.json.decode(line, type=Report)
 

@@ -41,7 +41,9 @@ class RecordingClient(Protocol):
     """The interface of `dkv_services.check.linearizability.recorder.Recorder`."""
 
     history: list[RecordedOp]
-    errors: list[Exception]
+
+    @property
+    def errors(self) -> Sequence[Exception]: ...
 
     def get(self, key: bytes) -> RecordedOp | None: ...
 
@@ -141,11 +143,13 @@ class Workload:
 
     def wait_for_progress(self, rounds: int = 1) -> None:
         """Wait until every client has begun and completed this many rounds without an error."""
-        for name, before in dict(self._completed_rounds).items():
-            self._wait_until(
-                lambda name=name, before=before: self._completed_rounds[name] > before + rounds,
-                f"{name} makes progress",
-            )
+        before = dict(self._completed_rounds)
+
+        def has_progressed(name: str) -> bool:
+            return self._completed_rounds[name] > before[name] + rounds
+
+        for name in before:
+            self._wait_until(partial(has_progressed, name), f"{name} makes progress")
 
     def wait_for_writes(self, rounds: int) -> None:
         """Wait until the writers together have completed more rounds, even if some are cut off."""
@@ -177,12 +181,16 @@ class Workload:
         return {
             op.key.decode(): op.value.decode()
             for op in self.history
-            if op.key.startswith(self._once_prefix) and op.is_known and not op.is_read_only
+            if op.key.startswith(self._once_prefix)
+            and op.is_known
+            and not op.is_read_only
+            and op.value is not None
         }
 
     def longest_write_gap_s(self, since_ns: int = 0) -> float:
         """Return the longest gap between acknowledged writes since a `perf_counter_ns` time."""
-        times = sorted(op.return_time for op in self.history if op.is_known and op.op != "get")
+        writes = (op for op in self.history if op.op != "get")
+        times = sorted(op.return_time for op in writes if op.return_time is not None)
         gaps = (later - earlier for earlier, later in pairwise(times) if later > since_ns)
         return max(gaps, default=0) / 1e9
 
@@ -248,7 +256,7 @@ class Workload:
     def _put_marker(self, key: bytes) -> int:
         put = self._writers[0].put(key, b"marker")
         assert put is not None, self.errors
-        assert put.is_known, self.errors
+        assert put.revision is not None, self.errors
         return put.revision
 
     def _read_all_keys(self) -> None:
@@ -257,7 +265,7 @@ class Workload:
 
         def read_share(number: int, client: RecordingClient) -> None:
             for key in keys[number :: len(self._writers)]:
-                self._wait_until(partial(client.get, key), f"{key} is read")
+                self._wait_until(partial(client.get, key), f"{key!r} is read")
 
         with ThreadPoolExecutor(len(self._writers)) as pool:
             list(pool.map(read_share, count(), self._writers))

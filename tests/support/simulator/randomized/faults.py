@@ -12,6 +12,7 @@ that lost or rolled-back data can be detected.
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import partial
 from random import Random
 
 from dkv._limits import MS
@@ -84,7 +85,7 @@ class Faults:
     def power_cut(self, down_ms: int) -> bool:
         for index, name in enumerate(self.world.names):
             self.world.crash(name)
-            self._schedule(down_ms * (index + 1), lambda name=name: self.start(name))  # type: ignore[misc]
+            self._schedule(down_ms * (index + 1), partial(self.start, name))
         return True
 
     def crash_during_write(self, target: int, steps: int, after: bool, down_ms: int) -> bool:
@@ -101,8 +102,13 @@ class Faults:
         node = self.world.nodes[name]
         # A node's `incarnation` changes at every start and crash.
         incarnation = node.incarnation
+
+        def resume() -> None:
+            if node.incarnation == incarnation:
+                self.world.resume(name)
+
         self.world.pause(name)
-        self._schedule(ms, lambda: node.incarnation == incarnation and self.world.resume(name))
+        self._schedule(ms, resume)
         return node.paused
 
     def clock_rate(self, target: int, rate: float, ms: int) -> bool:
@@ -179,9 +185,7 @@ class Faults:
             start_ms = self.rng.randint(0, spread_ms)
             end_ms = self.rng.randint(spread_ms, 2 * spread_ms)
             links = self._crossing_links({name})
-            self._schedule(
-                start_ms, lambda links=links, ms=end_ms - start_ms: self._block_links(links, ms)
-            )  # type: ignore[misc]
+            self._schedule(start_ms, partial(self._block_links, links, end_ms - start_ms))
         return len(self.world.names) > 1
 
     def degrade_network(
@@ -252,7 +256,7 @@ class Faults:
         for name in sorted({self._resolve(target) for target in targets}):
             disk = self.world.nodes[name].disk
             disk.pressure = level
-            self._schedule(ms, lambda disk=disk: setattr(disk, "pressure", 0))  # type: ignore[misc]
+            self._schedule(ms, partial(setattr, disk, "pressure", 0))
         return True
 
     def roll_back_file(self, target: int, part: str, after_ms: int) -> bool:

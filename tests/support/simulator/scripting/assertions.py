@@ -137,7 +137,7 @@ def _check_node(cluster: ScriptCluster, name: str, tokens: list[str]) -> str | N
 
 
 def _compare(actual: Any, expected: list[str], baseline: Any) -> bool:
-    compare = operator.eq
+    compare: Callable[[Any, Any], bool] = operator.eq
     if expected[0] in COMPARE:
         compare = COMPARE[expected[0]]
         expected = expected[1:]

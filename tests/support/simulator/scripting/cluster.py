@@ -156,7 +156,7 @@ class ScriptCluster:
         outcomes: Any = self.world.replies
         for request in self.requests.values():
             for index, op in enumerate(request.ops):
-                key = (request.id, index)
+                key: tuple[int, int | None] = (request.id, index)
                 key = key if key in outcomes else (request.id, None)
                 if key in outcomes:
                     yield CompletedOp(request, op, outcomes[key], outcomes.arrival_us[key])
@@ -177,8 +177,8 @@ class ScriptCluster:
 
     def take_held(self, rule: Rule) -> list[HeldFrame]:
         """Remove the held messages that match a rule, and return one frame for each."""
-        matching = []
-        remaining = []
+        matching: list[HeldFrame] = []
+        remaining: list[HeldFrame] = []
         for sender, receiver, frame in self.world.held_frames:
             envelope, decoded_messages = decode_frame(frame)
             for msg in decoded_messages:

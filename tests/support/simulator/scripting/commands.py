@@ -76,9 +76,7 @@ class Interpreter:
     # -- setup -------------------------------------------------------------------------------------
     def create(self, size: str, _nodes: str, *settings: str) -> None:
         """Create the cluster: `create 3 nodes seed=7 session_ttl=2s log_entries=8`."""
-        options = dict(
-            setting.split("=") if "=" in setting else (setting, "") for setting in settings
-        )
+        options = {name: value for name, _, value in (text.partition("=") for text in settings)}
         timing = Timing()
         limits = StateLimits()
         # With this option, a leader that has lost its quorum does not step down.

@@ -12,7 +12,7 @@ from typing import cast
 from dkv._errors import Compacted
 from dkv._limits import MS, SECOND
 from dkv._protocol import ops
-from dkv.client import Client
+from dkv.client import AsyncClient, Client
 from dkv.client._results import Response
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.agent.agent import AgentSettings, BackupAgent
@@ -49,7 +49,8 @@ class _BlockingClient:
                 reader.world.at(0, reader.die, self._process)
             wait(reader.random_sleep(self._max_pause_s))
         try:
-            return wait(self._process.kv.execute(op, timeout=timeout))
+            kv: AsyncClient = self._process.kv
+            return wait(kv.execute(op, timeout=timeout))
         except Compacted:
             reader.counts["snapshots_lost"] += bool(is_later_part)
             raise

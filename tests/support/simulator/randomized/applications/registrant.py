@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 
 from dkv._errors import Code, LeaseLost, Rejected
-from dkv.client import Do
+from dkv.client import AsyncLease, Do
 from tests.support.simulator.randomized.applications.application import Application
 
 _KEYS = [b"app/service/%d" % number for number in range(12)]
@@ -13,7 +13,7 @@ _KEYS = [b"app/service/%d" % number for number in range(12)]
 class Registrant(Application):
     async def work(self) -> bool:
         rng = self.rng
-        lost_leases = []
+        lost_leases: list[AsyncLease] = []
         with suppress(LeaseLost):
             async with self.kv.lease(rng.choice((2, 3)), on_lost=lost_leases.append) as lease:
                 await self._register(lease.id)

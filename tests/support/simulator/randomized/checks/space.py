@@ -172,8 +172,8 @@ class SpaceCheck:
         leader = world.leader()
         raft = world.nodes[leader].raft if leader else None
         can_compact = (
-            raft is not None
-            and raft.term == self._last_term
+            leader is not None
+            and world.nodes[leader].raft.term == self._last_term
             and not any(node.disk.pressure for node in world.nodes.values())
             and self._is_keeping_up(world.nodes[leader])
         )

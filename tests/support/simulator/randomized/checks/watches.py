@@ -48,7 +48,7 @@ def last_id_before(revision: int) -> int:
 
 def _event_to_item(event: Event) -> Item:
     fields = asdict(event) | {"revision": event.mod_revision}
-    return Item(**{name: fields[name] for name in Item._fields})
+    return Item._make(fields[name] for name in Item._fields)
 
 
 def check_poll(model: ModelStore, call: CallRecord, result: Any, counts: Counter[str]) -> None:
