@@ -121,6 +121,7 @@ class GatewayHarness:
             list(messages), Instant(self.now_us, self.wall_ms)
         ):
             if isinstance(destination, ClientConnection):
+                assert isinstance(msg, bytes)
                 self.frames.append((destination.routing_id, msg))
                 self.responses += [
                     ClientResponse(destination.routing_id, *response)
@@ -130,6 +131,7 @@ class GatewayHarness:
                 self.log_lines.append(msg)
             else:
                 assert isinstance(destination, Local)
+                assert not isinstance(msg, bytes)
                 # As in a real node, decoding checks the type of every field.
                 self.actor_messages += decode_batch(encode_batch([msg]))
 

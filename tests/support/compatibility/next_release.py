@@ -110,9 +110,9 @@ def copy_source(directory: Path) -> Path:
 
 
 # -- for the simulator -----------------------------------------------------------------------------
-def assemble(*settings: Any) -> Actors:
+def assemble(*args: Any, **kwargs: Any) -> Actors:
     """Like `dkv_actors.runtime.assembly.assemble`, but with the code of the next release."""
-    actors: Actors = import_patched_assembly().assemble(*settings)
+    actors: Actors = import_patched_assembly().assemble(*args, **kwargs)
     return actors
 
 

@@ -6,7 +6,7 @@ had forwarded them.
 
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgpack
 
@@ -28,6 +28,9 @@ from dkv_actors.runtime.assembly import assemble
 from tests.support.compatibility import next_release
 from tests.support.compatibility.next_release import NEXT
 from tests.support.simulator.node_specs import update_spec
+
+if TYPE_CHECKING:
+    from tests.support.simulator.world import Node
 
 # A gateway numbers the batches that it sends to the consensus actor. Admin request ids use the same
 # message field, so they start far above those numbers.
@@ -64,7 +67,7 @@ class AdminMixin:
     """The administrative methods of `World`, which provides the attributes declared here."""
 
     names: tuple[str, ...]
-    nodes: dict[str, Any]
+    nodes: dict[str, "Node"]
     admin_responses: dict[int, AdminResponse]
     _last_request_id: int
     deliver: Any

@@ -395,9 +395,13 @@ class World(AdminMixin, Network):
 
     def stop(self, name: str) -> None:
         """Stop the node's actors in the order that a real node uses."""
+
+        def has_stopped(address: Local) -> bool:
+            return address.value in self.nodes[name].stopped
+
         for address in (Local.GATEWAY, Local.CONSENSUS, Local.STATE_MACHINE, Local.LOG):
             self.deliver(name, address, Stop())
-            self.run_until(lambda address=address: address.value in self.nodes[name].stopped)
+            self.run_until(partial(has_stopped, address))
         self.kill(name)
 
     # -- turns -----------------------------------------------------------------------------------
