@@ -15,9 +15,9 @@ repos:
         types: [python]
       - id: types
         name: types
-        entry: .venv/bin/mypy
+        entry: .venv/bin/mypy --platform linux
         language: system
-        files: ^(dkv|actors|services|cli)/.*\.py$
+        files: ^(dkv|actors|services|cli|bindings/conformance|tests/support)/.*\.py$
         pass_filenames: false
       - id: javascript
         name: JavaScript
