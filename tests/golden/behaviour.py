@@ -35,7 +35,8 @@ from dkv_actors.core.kv.response import OperationRejectedError
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import run_to_completion
 from dkv_actors.core.messages.codec import decode_frame, encode_frame
-from dkv_actors.core.messages.entries import Caller, Entry
+from dkv_actors.core.messages.entries import Entry
+from dkv_actors.core.messages.payloads import Caller
 from tests.support.actors.replica import Replica
 from tests.support.compatibility.golden_limits import LIMITS
 

@@ -39,7 +39,6 @@ from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.access import NO_RULES, REVOCATIONS_ID_BYTES, Access, Denial
 from dkv_actors.core.limits import MAX_CONNECTIONS, REQUEST_CEILINGS
 from dkv_actors.core.messages.address import Instant
-from dkv_actors.core.messages.entries import Credential
 from dkv_actors.core.messages.messages import FromClient
 from dkv_actors.gateway.principal import (
     ANONYMOUS_ADMIN,

@@ -18,7 +18,7 @@ from dkv_actors.core.kv.access import Access, AccessChange, Conflict
 from dkv_actors.core.kv.leases import is_short
 from dkv_actors.core.kv.response import OperationFailure
 from dkv_actors.core.limits import MAX_SHORT_LEASE_TTL_MS
-from dkv_actors.core.messages.entries import Caller
+from dkv_actors.core.messages.payloads import Caller
 
 _EXPLANATIONS: dict[Code, dict[type[Operation], str]] = {
     Code.INVALID: {

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from dkv._ids import ETCD_PORT_NAME, INSECURE_PRINCIPAL
 from dkv._packing import pack
 from dkv._protocol.schema import BuiltInRole
-from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, Credential
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER, Caller, Credential
 
 _NEVER_EXPIRES = 2**62
 

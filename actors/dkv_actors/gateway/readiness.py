@@ -13,7 +13,6 @@ from dkv._packing import pack
 from dkv._protocol import ops
 from dkv_actors.core.health import PROBE_KEY
 from dkv_actors.core.messages.address import Local
-from dkv_actors.core.messages.entries import TRUSTED_CALLER
 from dkv_actors.core.messages.messages import (
     ClientRead,
     Probe,
@@ -23,6 +22,7 @@ from dkv_actors.core.messages.messages import (
     ReadResponse,
     Refused,
 )
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import parse_leader_code
 from dkv_actors.gateway.requests import Rejection

@@ -27,8 +27,8 @@ from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US
 from dkv_actors.core.kv.store import Stores
 from dkv_actors.core.messages.address import Local
-from dkv_actors.core.messages.entries import pack_request
 from dkv_actors.core.messages.messages import LogLine
+from dkv_actors.core.messages.payloads import pack_request
 from dkv_actors.state_machine.commit_scheduler import NOMINAL_OPERATION_BYTES, CommitScheduler
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 

@@ -34,8 +34,8 @@ from dkv_actors.core.kv.reads.txn import Fill
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import STEP_US, TURN_WORK_US
 from dkv_actors.core.messages.address import GATEWAY
-from dkv_actors.core.messages.entries import Caller
 from dkv_actors.core.messages.messages import Backpressure, Read, ReadResponse
+from dkv_actors.core.messages.payloads import Caller
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 
 # How often all queues are swept for expired reads.

@@ -12,7 +12,7 @@ from dkv._protocol.ranges import end_of_prefix
 from dkv.client import Client
 from dkv.client._locks.contenders import contender_key
 from dkv_actors.core.kv.access import access_from_result
-from dkv_actors.core.messages.entries import Caller
+from dkv_actors.core.messages.payloads import Caller
 from dkv_services.formatting.text import format_timestamp
 
 

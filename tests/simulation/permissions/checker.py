@@ -16,7 +16,8 @@ from msgspec.structs import astuple
 from dkv._limits import MAX_SUB_REVISIONS
 from dkv._protocol.ops import OPERATIONS, named_arguments
 from dkv._protocol.schema import RawOp
-from dkv_actors.core.messages.entries import Caller, Entry, EntryKind, read_batch
+from dkv_actors.core.messages.entries import Entry, EntryKind
+from dkv_actors.core.messages.payloads import Caller, read_batch
 from tests.simulation.permissions.authenticated_world import AuthenticatedWorld
 from tests.simulation.permissions.read_model import ModelState, ReadModel
 from tests.support.model.interpreter import CONFLICT, RejectedError, results_match

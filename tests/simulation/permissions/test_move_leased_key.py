@@ -3,7 +3,8 @@
 from dkv._errors import Code
 from dkv._protocol import ops
 from dkv._release import CURRENT_RELEASE
-from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, EntryKind, pack_bootstrapped
+from dkv_actors.core.messages.entries import EntryKind, pack_bootstrapped
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER, Caller
 from tests.support.actors.replica import Replica, write_as
 from tests.support.protocol.access import grant_op
 

@@ -7,8 +7,9 @@ import pytest
 
 from dkv._limits import DEFAULT_VALUE_BYTES, KIB, MIB, MS, SECOND, RequestLimits
 from dkv_actors.core.limits import FRAME_MARGIN_BYTES
-from dkv_actors.core.messages.entries import MAX_ENTRY_BYTES, EntryKind, read_batch
+from dkv_actors.core.messages.entries import MAX_ENTRY_BYTES, EntryKind
 from dkv_actors.core.messages.messages import AppendEntries
+from dkv_actors.core.messages.payloads import read_batch
 from tests.support.simulator.world import World
 
 

@@ -16,8 +16,8 @@ from dkv._packing import unpack
 from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.address import Local
-from dkv_actors.core.messages.entries import Request
 from dkv_actors.core.messages.messages import Propose
+from dkv_actors.core.messages.payloads import Request
 from tests.simulation.scenarios.tail_reader import TailReader
 from tests.support.actors.replica import Replica
 from tests.support.protocol.requests import session_header, txn

@@ -10,7 +10,7 @@ from dkv._protocol import ops
 from dkv._protocol.access import AccessList
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.access import NO_RULES, access_from_result
-from dkv_actors.core.messages.entries import Caller
+from dkv_actors.core.messages.payloads import Caller
 from tests.simulation.scenarios.etcd_user_world import GET, PUT, EtcdUserWorld
 from tests.simulation.scenarios.secured_world import ROOT, WEB
 from tests.support.model.permissions import Identity

@@ -8,8 +8,8 @@ import pytest
 from dkv._limits import INT_MAX, KIB, MIB, MS
 from dkv._packing import pack
 from dkv._protocol.ops import operation
-from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller
 from dkv_actors.core.messages.messages import AwaitChanges, ReadResponse, WatchPush
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER, Caller
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
 from tests.support.actors.replica import create_bootstrapped_replica, write_as

@@ -20,13 +20,7 @@ from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.version import Version, version_bytes
 from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.address import Instant
-from dkv_actors.core.messages.entries import (
-    EntryKind,
-    create_entry,
-    pack_batch,
-    pack_bootstrapped,
-    pack_request,
-)
+from dkv_actors.core.messages.entries import EntryKind, create_entry, pack_bootstrapped
 from dkv_actors.core.messages.messages import (
     Apply,
     Durable,
@@ -34,6 +28,7 @@ from dkv_actors.core.messages.messages import (
     StateCommitted,
     Stop,
 )
+from dkv_actors.core.messages.payloads import pack_batch, pack_request
 from dkv_actors.runtime.storage.state_db import SqliteStateStore
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.seeds import seeds

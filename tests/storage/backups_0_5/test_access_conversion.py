@@ -13,7 +13,7 @@ from dkv._packing import pack
 from dkv._protocol.ranges import end_of_prefix
 from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.limits import MAX_USERS
-from dkv_actors.core.messages.entries import Caller
+from dkv_actors.core.messages.payloads import Caller
 from dkv_services.backup.file_format import BackupHeader, BackupSummary
 from dkv_services.backup.legacy import (
     WidenedAccess,

@@ -16,7 +16,7 @@ from dkv._protocol import ops
 from dkv.client import Client
 from dkv_actors.core.kv.access import Access, password_id, unpack_access
 from dkv_actors.core.kv.key_index import is_live
-from dkv_actors.core.messages.entries import Caller, Credential
+from dkv_actors.core.messages.payloads import Caller, Credential
 from dkv_services.backup.encryption import read_identities
 from dkv_services.backup.restore_point import RestoreTarget
 from dkv_services.restore.source import Reporter, RestoreSource, open_verified

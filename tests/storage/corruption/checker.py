@@ -23,7 +23,7 @@ from dkv_actors.core.kv.compaction import compact
 from dkv_actors.core.kv.store import Store
 from dkv_actors.core.kv.version import Version
 from dkv_actors.core.messages.address import Instant, Local, Peer
-from dkv_actors.core.messages.entries import TRUSTED_CALLER, Entry, entry_position
+from dkv_actors.core.messages.entries import Entry, entry_position
 from dkv_actors.core.messages.messages import (
     Apply,
     ClientRead,
@@ -32,6 +32,7 @@ from dkv_actors.core.messages.messages import (
     Read,
     ReadResponse,
 )
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER
 from dkv_actors.core.raft import handlers
 from dkv_actors.core.raft.core import Raft
 from dkv_actors.core.raft.settings import RaftSettings

@@ -44,7 +44,8 @@ from dkv_actors.core.limits import (
     SESSION_IDLE_MS,
     StateLimits,
 )
-from dkv_actors.core.messages.entries import Batch, Caller, Credential, EntryKind, Request
+from dkv_actors.core.messages.entries import EntryKind
+from dkv_actors.core.messages.payloads import Batch, Caller, Credential, Request
 
 _FIRST_LEVEL = 6  # That of dkv 1.0, which has everything that declares a lower level.
 

@@ -20,15 +20,12 @@ from dkv_actors.core.kv.apply import Applier, EntryResults
 from dkv_actors.core.kv.response import OperationFailure, unpack_response
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.limits import SESSION_IDLE_MS
-from dkv_actors.core.messages.entries import (
+from dkv_actors.core.messages.entries import Entry, EntryKind, genesis, pack_bootstrapped
+from dkv_actors.core.messages.payloads import (
     TRUSTED_CALLER,
     Caller,
     Credential,
-    Entry,
-    EntryKind,
-    genesis,
     pack_batch,
-    pack_bootstrapped,
     pack_request,
     pack_state_hash,
 )

@@ -27,8 +27,9 @@ from dkv._protocol import validation
 from dkv._protocol.ops import OPERATIONS
 from dkv_actors.core.kv import access, apply, quota, sessions, state, txn
 from dkv_actors.core.messages.codec import decode_frame, encode_frame
-from dkv_actors.core.messages.entries import Entry, EntryKind, read_batch
+from dkv_actors.core.messages.entries import Entry, EntryKind
 from dkv_actors.core.messages.messages import PEER_MESSAGE_TYPES
+from dkv_actors.core.messages.payloads import read_batch
 from tests.storage.golden import (
     REFUSED_RELEASES,
     log,

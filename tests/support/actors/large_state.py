@@ -24,15 +24,7 @@ from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.limits import MAX_SHORT_LEASE_TTL_MS, StateLimits
 from dkv_actors.core.messages.address import Instant, Outbox
-from dkv_actors.core.messages.entries import (
-    TRUSTED_CALLER,
-    Caller,
-    EntryKind,
-    create_entry,
-    pack_batch,
-    pack_bootstrapped,
-    pack_request,
-)
+from dkv_actors.core.messages.entries import EntryKind, create_entry, pack_bootstrapped
 from dkv_actors.core.messages.messages import (
     Apply,
     ChunkRead,
@@ -45,6 +37,7 @@ from dkv_actors.core.messages.messages import (
     StateCommitted,
     Stop,
 )
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER, Caller, pack_batch, pack_request
 from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.actors.replica import unpack_op_responses

@@ -22,15 +22,12 @@ from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import Steps, run_to_completion
 from dkv_actors.core.limits import StateLimits
-from dkv_actors.core.messages.entries import (
-    NO_CHECKSUM,
+from dkv_actors.core.messages.entries import NO_CHECKSUM, EntryKind, create_entry, pack_bootstrapped
+from dkv_actors.core.messages.payloads import (
     TRUSTED_CALLER,
     Caller,
-    EntryKind,
     Request,
-    create_entry,
     pack_batch,
-    pack_bootstrapped,
     pack_request,
 )
 from dkv_actors.state_machine.state_check import load_state

@@ -15,7 +15,8 @@ from dkv._errors import Code
 from dkv._limits import MAX_SUB_REVISIONS
 from dkv_actors.core.kv.apply import EntryResults
 from dkv_actors.core.kv.response import is_rejection, unpack_response
-from dkv_actors.core.messages.entries import Entry, EntryKind, Request, read_batch
+from dkv_actors.core.messages.entries import Entry, EntryKind
+from dkv_actors.core.messages.payloads import Request, read_batch
 from tests.support.actors.replica import Replica
 from tests.support.model.interpreter import RejectedError, results_match
 from tests.support.model.store import ModelStore

@@ -6,7 +6,7 @@ from dkv._protocol import ops
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.access import NO_RULES, Access, AccessChange, apply_change, personal_role
-from dkv_actors.core.messages.entries import TRUSTED_CALLER
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER
 
 
 def grant_op(name: str, prefix: bytes = b"", write: bool = False) -> RawOp:

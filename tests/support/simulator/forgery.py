@@ -15,8 +15,7 @@ from typing import Any
 from dkv._ids import generate_id
 from dkv_actors.core.cluster.admin_requests import AdminRequest, pack_request
 from dkv_actors.core.messages.codec import encode_frame
-from dkv_actors.core.messages.entries import EntryKind, pack_batch
-from dkv_actors.core.messages.entries import pack_request as pack_write_request
+from dkv_actors.core.messages.entries import EntryKind
 from dkv_actors.core.messages.messages import (
     AdminCall,
     AdminResponse,
@@ -53,6 +52,8 @@ from dkv_actors.core.messages.messages import (
     VoteResponse,
     WatchHint,
 )
+from dkv_actors.core.messages.payloads import pack_batch
+from dkv_actors.core.messages.payloads import pack_request as pack_write_request
 from dkv_actors.core.raft.configuration import MemberRecord
 from tests.support.simulator.admin import fake_key
 

@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from dkv_actors.core.messages.address import Local
-from dkv_actors.core.messages.entries import CONFIGURATION_KINDS, Entry, EntryKind, read_batch
+from dkv_actors.core.messages.entries import CONFIGURATION_KINDS, Entry, EntryKind
 from dkv_actors.core.messages.messages import (
     AppendAccepted,
     AppendEntries,
@@ -42,6 +42,7 @@ from dkv_actors.core.messages.messages import (
     RequestVote,
     VoteResponse,
 )
+from dkv_actors.core.messages.payloads import read_batch
 from dkv_actors.core.raft.configuration import Configuration, apply_entry, initial_configuration
 from dkv_actors.core.raft.roles import Follower
 from tests.support.simulator.forgery import ATTACKER

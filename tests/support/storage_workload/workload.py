@@ -35,9 +35,7 @@ from dkv_actors.core.messages.entries import (
     LogPosition,
     create_entry,
     entry_position,
-    pack_batch,
     pack_bootstrapped,
-    pack_request,
 )
 from dkv_actors.core.messages.messages import (
     AdvanceBase,
@@ -49,6 +47,7 @@ from dkv_actors.core.messages.messages import (
     StateCommitted,
     Stop,
 )
+from dkv_actors.core.messages.payloads import pack_batch, pack_request
 from dkv_actors.core.raft.configuration import pack_members
 from dkv_actors.runtime.assembly import NodeSpec, assemble
 from dkv_actors.runtime.settings import Settings

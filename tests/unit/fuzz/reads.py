@@ -3,8 +3,8 @@
 from dkv._packing import pack
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.address import GATEWAY
-from dkv_actors.core.messages.entries import Caller
 from dkv_actors.core.messages.messages import AwaitChanges
+from dkv_actors.core.messages.payloads import Caller
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
 from tests.support.actors.replica import Replica, SteppedRead

@@ -24,8 +24,9 @@ from dkv._protocol.validation import Validator
 from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.codec import DecodeError, decode_frame, encode_frame
-from dkv_actors.core.messages.entries import CHECKSUM_BYTES, EntryKind, pack_batch
+from dkv_actors.core.messages.entries import CHECKSUM_BYTES, EntryKind
 from dkv_actors.core.messages.messages import AppendEntries, Envelope, Propose, ReplicatedEntry
+from dkv_actors.core.messages.payloads import pack_batch
 from tests.support.actors.gateway_harness import GatewayHarness
 from tests.support.actors.replica import create_bootstrapped_replica, unpack_op_responses
 from tests.unit.fuzz.reads import execute_read

@@ -26,13 +26,9 @@ from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.kv.sessions import CachedResponse
 from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.codec import MAX_PEER_FRAME_BYTES
-from dkv_actors.core.messages.entries import (
-    EntryKind,
-    compute_digest,
-    pack_batch,
-    pack_request,
-)
+from dkv_actors.core.messages.entries import EntryKind
 from dkv_actors.core.messages.messages import CHUNK_BYTES
+from dkv_actors.core.messages.payloads import compute_digest, pack_batch, pack_request
 from tests.support.actors.replica import Replica, create_bootstrapped_replica
 from tests.support.protocol.random_operations import WRITES, RandomOperations
 from tests.support.seeds import seeds

@@ -35,7 +35,6 @@ from dkv._ids import is_valid_address, is_valid_name
 from dkv._limits import MAX_MEMBERS
 from dkv_actors.core.cluster.key_rotation import CertificateChecks, is_key_superseded
 from dkv_actors.core.kv.access import NO_RULES, Access
-from dkv_actors.core.messages.entries import Caller
 from dkv_actors.core.messages.messages import (
     Hello,
     IntroducedMember,
@@ -43,6 +42,7 @@ from dkv_actors.core.messages.messages import (
     MemberCertificate,
     PeerList,
 )
+from dkv_actors.core.messages.payloads import Caller
 from dkv_actors.core.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
 
 _KEY_BYTES = 32

@@ -14,8 +14,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from dkv_actors.core.messages.address import Local, Peer
-from dkv_actors.core.messages.entries import EntryKind, pack_state_hash
+from dkv_actors.core.messages.entries import EntryKind
 from dkv_actors.core.messages.messages import LogLine, StateHashed
+from dkv_actors.core.messages.payloads import pack_state_hash
 from dkv_actors.core.raft import proposals
 from dkv_actors.core.raft.core import Raft
 from dkv_actors.core.raft.quorum import majority

@@ -48,16 +48,8 @@ from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import OPERATION_US, TURN_WORK_US, Steps, run_to_completion
 from dkv_actors.core.kv.txn import DELETION, KeyWrite, TxnEvaluator, WriteSet
 from dkv_actors.core.limits import INITIAL_REVISION, MAX_SESSION_CACHE_BYTES
-from dkv_actors.core.messages.entries import (
-    Caller,
-    Entry,
-    EntryKind,
-    Request,
-    read_batch,
-    read_level,
-    read_nonce,
-    read_state_hash,
-)
+from dkv_actors.core.messages.entries import Entry, EntryKind, read_level, read_nonce
+from dkv_actors.core.messages.payloads import Caller, Request, read_batch, read_state_hash
 
 # The approximate memory overhead of a version that is not yet written to disk.
 _UNCOMMITTED_VERSION_BYTES = 512

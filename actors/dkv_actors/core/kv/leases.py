@@ -26,7 +26,7 @@ from dkv_actors.core.kv.records import Records
 from dkv_actors.core.kv.sorted_set import SortedSet
 from dkv_actors.core.kv.store import RecordId, RecordKind
 from dkv_actors.core.limits import MAX_SHORT_LEASE_TTL_MS, StateLimits
-from dkv_actors.core.messages.entries import ANONYMOUS_CREDENTIALS, Caller, Credential
+from dkv_actors.core.messages.payloads import ANONYMOUS_CREDENTIALS, Caller, Credential
 
 # Bounds the work of an EXPIRE entry, for which other writes wait, even if its leases have no keys.
 MAX_EXPIRED_LEASES_PER_ENTRY = 1_024

@@ -40,7 +40,8 @@ from dkv_actors.core.kv.terms import RecentTerms
 from dkv_actors.core.kv.usage import HistorySize
 from dkv_actors.core.kv.version import Version, id_at, last_compacted_id, last_id_in, version_hash
 from dkv_actors.core.limits import READ_CACHE_BYTES, StateLimits
-from dkv_actors.core.messages.entries import Caller, Entry
+from dkv_actors.core.messages.entries import Entry
+from dkv_actors.core.messages.payloads import Caller
 
 MAX_RECENT_HASHES = 4_096
 _MAX_REPORTED_HASHES = 8

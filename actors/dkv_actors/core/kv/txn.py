@@ -36,7 +36,7 @@ from dkv_actors.core.kv.key_index import is_live, latest_id, mod_revision, unpac
 from dkv_actors.core.kv.response import OperationRejectedError
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.limits import MAX_TXN_READ_BYTES
-from dkv_actors.core.messages.entries import Caller
+from dkv_actors.core.messages.payloads import Caller
 
 _INTEGER_PATTERN = re.compile(rb"-?[0-9]{1,19}")
 # Used to estimate the CPU time of a `lease_revoke` operation.

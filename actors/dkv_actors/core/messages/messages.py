@@ -26,7 +26,8 @@ from msgspec import Meta, Struct
 
 from dkv._limits import INT_MAX, KIB, MAX_SUMMARY_BOUND_BYTES, MAX_SUMMARY_RANGES, MIB
 from dkv._release import BOOTSTRAP_LEVEL
-from dkv_actors.core.messages.entries import Caller, Entry, LogPosition
+from dkv_actors.core.messages.entries import Entry, LogPosition
+from dkv_actors.core.messages.payloads import Caller
 
 MAX_APPEND_BYTES = 1 * MIB  # Entry bytes per AppendEntries. A larger entry is sent alone.
 CHUNK_BYTES = 256 * KIB  # Target size of a snapshot chunk, which one key version may exceed.

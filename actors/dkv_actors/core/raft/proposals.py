@@ -13,7 +13,7 @@ from dkv._errors import Code
 from dkv._limits import MAX_IMPLICIT_DELETE_BYTES, MS
 from dkv_actors.core.limits import MAX_BACKLOG_BYTES
 from dkv_actors.core.messages.address import GATEWAY, Peer
-from dkv_actors.core.messages.entries import EntryKind, create_entry, pack_batch
+from dkv_actors.core.messages.entries import EntryKind, create_entry
 from dkv_actors.core.messages.messages import (
     DiskPressure,
     FindProposals,
@@ -21,6 +21,7 @@ from dkv_actors.core.messages.messages import (
     Propose,
     Refused,
 )
+from dkv_actors.core.messages.payloads import pack_batch
 from dkv_actors.core.raft.core import Raft
 from dkv_actors.core.raft.roles import Leader
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from dkv.client import Denied, Invalid
 from dkv_actors.core.kv.access import ADMIN
-from dkv_actors.core.messages.entries import Caller
+from dkv_actors.core.messages.payloads import Caller
 from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.services.auth import read_rules
 from dkv_services.etcd.services.range_tree import KeyRange

@@ -21,8 +21,8 @@ from dkv._errors import ExitCode
 from dkv._limits import MS, SECOND
 from dkv_actors.core.kv.steps import StepSizes
 from dkv_actors.core.messages.address import Local
-from dkv_actors.core.messages.entries import pack_request
 from dkv_actors.core.messages.messages import Propose
+from dkv_actors.core.messages.payloads import pack_request
 from tests.support.compatibility.next_release import NEXT
 from tests.support.simulator.admin import FIRST_ADMIN_BATCH
 from tests.support.simulator.randomized.applications import APPLICATION_TYPES

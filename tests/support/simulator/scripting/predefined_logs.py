@@ -19,10 +19,9 @@ from dkv_actors.core.messages.entries import (
     EntryKind,
     create_entry,
     genesis,
-    pack_batch,
     pack_bootstrapped,
-    pack_request,
 )
+from dkv_actors.core.messages.payloads import pack_batch, pack_request
 from dkv_actors.core.raft.configuration import MemberRecord, pack_members
 from tests.support.simulator.admin import fake_certificate, fake_key
 from tests.support.simulator.world import World

@@ -19,7 +19,6 @@ from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.limits import MAX_REQUESTS_IN_FLIGHT
-from dkv_actors.core.messages.entries import TRUSTED_CALLER, Request
 from dkv_actors.core.messages.messages import (
     Applied,
     FromClient,
@@ -34,6 +33,7 @@ from dkv_actors.core.messages.messages import (
     Stop,
     Stopped,
 )
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER, Request
 from tests.support.actors.gateway_harness import (
     OK_RESPONSE,
     TTL_US,

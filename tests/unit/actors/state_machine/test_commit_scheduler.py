@@ -19,15 +19,7 @@ from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.kv.store import STATE_COMMIT_BYTES
 from dkv_actors.core.messages.address import Instant
-from dkv_actors.core.messages.entries import (
-    NO_CHECKSUM,
-    TRUSTED_CALLER,
-    Entry,
-    EntryKind,
-    create_entry,
-    pack_batch,
-    pack_request,
-)
+from dkv_actors.core.messages.entries import NO_CHECKSUM, Entry, EntryKind, create_entry
 from dkv_actors.core.messages.messages import (
     AccessChanged,
     Apply,
@@ -44,6 +36,7 @@ from dkv_actors.core.messages.messages import (
     Stop,
     Stopped,
 )
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER, pack_batch, pack_request
 from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_OPERATIONS, STATE_COMMIT_US
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender
 from dkv_actors.state_machine.state_machine import StateMachine

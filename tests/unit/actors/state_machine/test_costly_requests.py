@@ -23,16 +23,9 @@ from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.version import Version
 from dkv_actors.core.limits import MAX_TXN_READ_BYTES, WATCH_RESPONSE_BYTES
 from dkv_actors.core.messages.address import GATEWAY, Instant
-from dkv_actors.core.messages.entries import (
-    TRUSTED_CALLER,
-    Caller,
-    EntryKind,
-    create_entry,
-    pack_batch,
-    pack_bootstrapped,
-    pack_request,
-)
+from dkv_actors.core.messages.entries import EntryKind, create_entry, pack_bootstrapped
 from dkv_actors.core.messages.messages import Apply, AwaitChanges, ClientRead, Read
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER, Caller, pack_batch, pack_request
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.state_machine.watches import Watches

@@ -19,15 +19,9 @@ from dkv.testing._store import DictStore
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.messages.address import Instant
-from dkv_actors.core.messages.entries import (
-    TRUSTED_CALLER,
-    EntryKind,
-    Request,
-    create_entry,
-    pack_batch,
-    pack_bootstrapped,
-)
+from dkv_actors.core.messages.entries import EntryKind, create_entry, pack_bootstrapped
 from dkv_actors.core.messages.messages import Apply, AwaitChanges, ClientRead, Read
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER, Request, pack_batch
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.actors.replica import Replica, unpack_op_responses, write_as
 from tests.support.protocol.costly_operations import SESSION, build_operation, build_setup

@@ -21,15 +21,9 @@ from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.kv.steps import run_to_completion
 from dkv_actors.core.limits import MAX_DETAILED_ERRORS
 from dkv_actors.core.messages.address import Instant
-from dkv_actors.core.messages.entries import (
-    TRUSTED_CALLER,
-    Caller,
-    EntryKind,
-    create_entry,
-    pack_batch,
-    pack_request,
-)
+from dkv_actors.core.messages.entries import EntryKind, create_entry
 from dkv_actors.core.messages.messages import Apply, AwaitChanges, ClientRead, Read
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER, Caller, pack_batch, pack_request
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.actors.replica import (
     Replica,

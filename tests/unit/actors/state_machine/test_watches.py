@@ -14,8 +14,8 @@ from dkv_actors.core.kv.reads.range_index import KeyRange
 from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.limits import WATCH_HINT_RETENTION_US
 from dkv_actors.core.messages.address import GATEWAY
-from dkv_actors.core.messages.entries import Caller
 from dkv_actors.core.messages.messages import AwaitChanges
+from dkv_actors.core.messages.payloads import Caller
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
 from tests.support.actors.replica import create_bootstrapped_replica

@@ -25,15 +25,13 @@ from dkv_actors.core.kv.steps import run_to_completion
 from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState, Watermark
 from dkv_actors.core.messages.entries import (
-    TRUSTED_CALLER,
     Entry,
     EntryKind,
     create_entry,
     genesis,
-    pack_batch,
     pack_bootstrapped,
-    pack_request,
 )
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER, pack_batch, pack_request
 from dkv_actors.runtime.storage import start_checks
 from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_actors.runtime.storage.inspection import copy_data_directory

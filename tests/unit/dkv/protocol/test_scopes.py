@@ -12,7 +12,7 @@ from dkv._protocol.schema import Argument, BuiltInRole, OperationKind, Scope
 from dkv._protocol.txn import TARGETS, TxnBody, TxnCompare
 from dkv_actors.core.kv.access import NO_RULES
 from dkv_actors.core.kv.access.permissions import _argument_scopes
-from dkv_actors.core.messages.entries import Caller
+from dkv_actors.core.messages.payloads import Caller
 
 _BYTES_THAT_ARE_NO_KEYS = {
     *("value", "certificate"),

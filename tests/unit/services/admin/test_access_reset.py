@@ -13,7 +13,7 @@ from dkv._protocol.access import Revocation
 from dkv._security.certificate import Certificate
 from dkv.client import Client
 from dkv_actors.core.kv.access import ADMIN, NO_RULES, Access, apply_change
-from dkv_actors.core.messages.entries import Caller
+from dkv_actors.core.messages.payloads import Caller
 from dkv_services.admin.access_reset import (
     build_reset_rules,
     fetch_reset_plan,

@@ -20,7 +20,8 @@ from dkv_actors.core.kv.reads.backup import read_backup_part
 from dkv_actors.core.kv.records import ACCESS_RECORD
 from dkv_actors.core.kv.steps import run_to_completion
 from dkv_actors.core.kv.terms import MAX_TERMS
-from dkv_actors.core.messages.entries import TRUSTED_CALLER, EntryKind, pack_bootstrapped
+from dkv_actors.core.messages.entries import EntryKind, pack_bootstrapped
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER
 from dkv_cli.ctl.commands import backup, backup_inspect
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit

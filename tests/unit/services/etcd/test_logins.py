@@ -21,7 +21,7 @@ from dkv._protocol import ops
 from dkv._protocol.access import User
 from dkv.client import AsyncClient
 from dkv_actors.core.kv.access import Access, apply_change
-from dkv_actors.core.messages.entries import TRUSTED_CALLER
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER
 from dkv_services.etcd.auth.authenticator import Authenticator
 from dkv_services.etcd.auth.caller import DelegatedIdentity
 from dkv_services.etcd.auth.passwords import _THREADS, Login, PasswordChecker, hash_password

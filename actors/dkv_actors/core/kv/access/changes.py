@@ -26,7 +26,7 @@ from dkv_actors.core.kv.access.rules import Access
 from dkv_actors.core.kv.access.users import password_id
 from dkv_actors.core.kv.response import OperationRejectedError
 from dkv_actors.core.limits import MAX_RESERVED_REVOCATIONS, MAX_REVOCATIONS
-from dkv_actors.core.messages.entries import Caller, Credential
+from dkv_actors.core.messages.payloads import Caller, Credential
 
 _UserChange = ops.AccessUserDelete | ops.AccessPassword | ops.AccessAssign | ops.AccessUnassign
 _RoleChange = ops.AccessRoleAdd | ops.AccessRoleDelete | ops.AccessRoleGrant | ops.AccessRoleRemove

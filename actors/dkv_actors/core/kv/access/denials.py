@@ -7,7 +7,7 @@ from dkv._host.text import MAX_SHOWN_KEY_BYTES, quote_key
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.txn import TARGETS
 from dkv_actors.core.kv.access.roles import ADMIN, BACKUP
-from dkv_actors.core.messages.entries import Caller, Credential
+from dkv_actors.core.messages.payloads import Caller, Credential
 
 _SHELL_SAFE = re.compile(rb"[\w./:-]+")
 # A lock's key ends with a lease ID, so granting that key would not help the next attempt.

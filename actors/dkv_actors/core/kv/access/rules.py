@@ -25,7 +25,7 @@ from dkv_actors.core.kv.access.roles import (
 )
 from dkv_actors.core.kv.access.users import password_id
 from dkv_actors.core.limits import MAX_ACCESS_BYTES, MAX_ASSIGNED_PERMISSIONS, MAX_USERS
-from dkv_actors.core.messages.entries import ANONYMOUS_CREDENTIALS, Caller, Credential
+from dkv_actors.core.messages.payloads import ANONYMOUS_CREDENTIALS, Caller, Credential
 
 # What each row counts toward `MAX_ACCESS_BYTES`, in addition to its strings.
 _ROW_OVERHEAD_BYTES = 20

@@ -36,7 +36,7 @@ from dkv_actors.core.kv.reads.watch_poll import watch_from_now
 from dkv_actors.core.kv.response import OperationRejectedError, pack_rejection, pack_response
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import Steps
-from dkv_actors.core.messages.entries import Caller
+from dkv_actors.core.messages.payloads import Caller
 
 _decode_gets = Decoder(tuple[ops.Get, ...]).decode
 

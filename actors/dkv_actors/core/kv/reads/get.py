@@ -15,7 +15,7 @@ from dkv_actors.core.kv.response import OperationFailure, pack_get_response
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.version import version_bytes
 from dkv_actors.core.limits import MAX_DETAILED_ERRORS
-from dkv_actors.core.messages.entries import Caller
+from dkv_actors.core.messages.payloads import Caller
 
 # Producing this many response bytes is charged as one microsecond. Reads may use 10 ms per event
 # loop iteration, so one iteration produces about 1 MiB of responses at most.

@@ -18,7 +18,7 @@ from dkv_actors.core.kv.leases import NO_OWNER
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import OPERATION_US, STEP_US, Steps
-from dkv_actors.core.messages.entries import Caller
+from dkv_actors.core.messages.payloads import Caller
 
 # The list of all leases shows this many keys of each lease.
 _PREVIEW_KEY_COUNT = 4

@@ -26,8 +26,9 @@ from dkv._protocol.validation import Validator
 from dkv_actors.core.kv.apply import EntryResults
 from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.messages.address import Instant
-from dkv_actors.core.messages.entries import Entry, EntryKind, Request, read_batch
+from dkv_actors.core.messages.entries import Entry, EntryKind
 from dkv_actors.core.messages.messages import EntryTimes, TailQuery
+from dkv_actors.core.messages.payloads import Request, read_batch
 
 TAIL_HISTORY_BYTES = 8 * MIB  # Memory for the recently applied entries that `tail` can show.
 

@@ -28,7 +28,7 @@ from dkv_actors.core.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv_actors.core.kv.txn import TxnEvaluator
 from dkv_actors.core.kv.version import id_at, last_id_in
 from dkv_actors.core.limits import MAX_TXN_READ_BYTES
-from dkv_actors.core.messages.entries import ANONYMOUS_CREDENTIALS, TRUSTED_CALLER, Caller
+from dkv_actors.core.messages.payloads import ANONYMOUS_CREDENTIALS, TRUSTED_CALLER, Caller
 
 # The gateway sends a `Fill` under this operation name. Clients cannot use the name themselves.
 FILL = "fill"

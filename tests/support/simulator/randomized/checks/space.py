@@ -20,7 +20,8 @@ from typing import NamedTuple
 from dkv._limits import INT_MAX, SECOND, VERSION_METADATA_BYTES
 from dkv_actors.core.kv.version import Version
 from dkv_actors.core.limits import KEY_OVERHEAD_BYTES, TOMBSTONE_KEY_WEIGHT
-from dkv_actors.core.messages.entries import Entry, read_batch
+from dkv_actors.core.messages.entries import Entry
+from dkv_actors.core.messages.payloads import read_batch
 from dkv_actors.core.raft.roles import Leader
 from dkv_actors.state_machine.compactor import TRANSFER_TIMEOUT_US
 from tests.support.model.interpreter import Item

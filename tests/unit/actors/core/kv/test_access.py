@@ -32,7 +32,7 @@ from dkv_actors.core.limits import (
     MAX_REVOCATIONS,
     MAX_USERS,
 )
-from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, Credential
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER, Caller, Credential
 from tests.support.model.permissions import Identity, Rules
 from tests.support.protocol.access import build_access, grant_op, remove_op
 

@@ -10,7 +10,8 @@ from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.store import RecordId, RecordKind
 from dkv_actors.core.limits import StateLimits
-from dkv_actors.core.messages.entries import Entry, EntryKind, pack_state_hash
+from dkv_actors.core.messages.entries import Entry, EntryKind
+from dkv_actors.core.messages.payloads import pack_state_hash
 from tests.support.actors.replica import Replica, create_bootstrapped_replica
 from tests.support.protocol.outcome import GetResult
 

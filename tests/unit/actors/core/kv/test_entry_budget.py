@@ -4,7 +4,8 @@ import pytest
 
 from dkv._errors import Code
 from dkv_actors.core.limits import MAX_SESSION_CACHE_BYTES
-from dkv_actors.core.messages.entries import EntryKind, pack_batch, pack_request
+from dkv_actors.core.messages.entries import EntryKind
+from dkv_actors.core.messages.payloads import pack_batch, pack_request
 from tests.support.actors.entry_budget import (
     MAX_KEY_BYTES,
     MAX_KEYS,

@@ -7,7 +7,8 @@ from dkv._limits import MAX_LEASE_ID
 from dkv._protocol.results import LockQueueResult
 from dkv_actors.core.kv.leases import NO_OWNER
 from dkv_actors.core.kv.store import RecordKind
-from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, Credential, EntryKind
+from dkv_actors.core.messages.entries import EntryKind
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER, Caller, Credential
 from tests.support.actors.replica import create_bootstrapped_replica, write_as
 from tests.support.protocol.access import grant_op
 

@@ -9,7 +9,8 @@ from dkv._protocol import ops
 from dkv._protocol.ops import operation
 from dkv._protocol.txn import TxnBody, pack_txn
 from dkv_actors.core.limits import MAX_SHORT_LEASE_TTL_MS, StateLimits
-from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, Credential, EntryKind
+from dkv_actors.core.messages.entries import EntryKind
+from dkv_actors.core.messages.payloads import TRUSTED_CALLER, Caller, Credential
 from tests.support.actors.replica import Replica, create_bootstrapped_replica, write_as
 
 LIMITS = StateLimits(leases_max=110, leases_reserved=10)

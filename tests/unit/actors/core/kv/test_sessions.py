@@ -9,7 +9,8 @@ from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.records import Records
 from dkv_actors.core.kv.sessions import CachedResponse, Sessions
 from dkv_actors.core.limits import MAX_SESSION_BYTES_PER_PRINCIPAL, SESSION_IDLE_MS, StateLimits
-from dkv_actors.core.messages.entries import Caller, EntryKind, create_entry, pack_bootstrapped
+from dkv_actors.core.messages.entries import EntryKind, create_entry, pack_bootstrapped
+from dkv_actors.core.messages.payloads import Caller
 from tests.support.actors.replica import OpResponse, Replica, write_as
 
 LIMITS = StateLimits()

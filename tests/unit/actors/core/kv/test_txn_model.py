@@ -10,13 +10,8 @@ from dkv._errors import Code
 from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.reads.txn import FILL
-from dkv_actors.core.messages.entries import (
-    EntryKind,
-    create_entry,
-    pack_batch,
-    pack_bootstrapped,
-    pack_request,
-)
+from dkv_actors.core.messages.entries import EntryKind, create_entry, pack_bootstrapped
+from dkv_actors.core.messages.payloads import pack_batch, pack_request
 from tests.support.actors.replica import Replica, SteppedRead, unpack_op_responses
 from tests.support.model.comparison import Comparison
 from tests.support.model.generator import TxnGenerator

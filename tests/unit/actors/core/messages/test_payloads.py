@@ -1,7 +1,7 @@
 """Decoding the payloads of log entries."""
 
 from dkv._packing import pack
-from dkv_actors.core.messages.entries import Request, pack_batch, read_batch
+from dkv_actors.core.messages.payloads import Request, pack_batch, read_batch
 
 
 def test_request_fields_added_by_a_newer_release_are_ignored() -> None:
