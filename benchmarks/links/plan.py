@@ -5,7 +5,7 @@ import math
 from msgspec import Struct
 
 from dkv._limits import DEFAULT_VALUE_BYTES, MS
-from dkv_actors.core.limits import Timing
+from dkv_actors.core.timing import Timing
 
 # In this order, they can share a cluster.
 WORKLOADS = ("large-put", "bulk-load", "replacement")

@@ -14,7 +14,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from dkv._limits import MS
-from dkv_actors.core.limits import MAX_LEASES, Timing
+from dkv_actors.core.limits import MAX_LEASES
+from dkv_actors.core.timing import Timing
 from dkv_actors.runtime.process.gc_settings import GcSettings
 from tests.support.actors.large_state import measure_lease_turns, measure_turns
 

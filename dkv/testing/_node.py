@@ -26,7 +26,7 @@ from dkv.testing._certificates import Certificates
 from dkv.testing._store import DictStore
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.state import State
-from dkv_actors.core.limits import StateLimits, Timing
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.address import ClientConnection, Instant, Local
 from dkv_actors.core.messages.entries import NO_CHECKSUM, Entry, EntryKind, pack_bootstrapped
 from dkv_actors.core.messages.messages import (
@@ -42,6 +42,7 @@ from dkv_actors.core.messages.messages import (
     ReadIndexResponse,
 )
 from dkv_actors.core.messages.payloads import TRUSTED_CALLER, Request, pack_batch
+from dkv_actors.core.timing import Timing
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.runtime.assembly import no_certificates

@@ -1,7 +1,8 @@
-"""The limits that a node enforces, and its timeouts.
+"""The limits that a node enforces.
 
 A limit that only one module needs is defined there, unless it affects the result of applying an
-entry. The limits of the client protocol are in `dkv._limits`.
+entry. The limits of the client protocol are in `dkv._limits`, and those of the Raft log in
+`dkv_actors.core.raft.settings`.
 """
 
 from typing import NamedTuple
@@ -19,6 +20,7 @@ from dkv._limits import (
     SECOND,
     RequestLimits,
 )
+from dkv_actors.core.timing import Timing
 
 # -- Revisions ------------------------------------------------------------------------------------
 # The revision of a new, empty store. As in etcd, the first write gets the next one.
@@ -96,8 +98,6 @@ WATCH_HINT_RETENTION_US = 15 * SECOND
 MAX_CONNECTIONS = 16_384  # Per node, if the file descriptor limit allows. Each takes 40 KiB.
 
 # -- Write backpressure ---------------------------------------------------------------------------
-# The leader rejects puts if its key-value database, state.db, lags its log by more than this.
-MAX_BACKLOG_BYTES = 64 * MIB
 # Puts are rejected when free disk space is below the smaller of 64 MiB and 1/20 of the disk.
 MAX_LOW_WATER_BYTES = 64 * MIB
 LOW_WATER_DIVISOR = 20
@@ -136,51 +136,6 @@ class StateLimits(NamedTuple):
     requests: RequestLimits = REQUEST_CEILINGS
     leases_max: int = MAX_LEASES
     leases_reserved: int = RESERVED_LEASES
-
-
-STALL_US = 3 * SECOND  # A part of a node is stalled if one step takes longer.
-
-
-class Timing(NamedTuple):
-    """Raft's intervals and timeouts, in microseconds (Raft thesis §3.9, §6.2, §9.6).
-
-    Attributes:
-        heartbeat_us: Interval between heartbeats.
-        election_us_min: Lower bound of the randomized election timeout.
-        election_us_max: Upper bound of the randomized election timeout.
-        step_down_us: A leader steps down if no quorum has responded for this long.
-        append_delay_us: How long the leader may delay entries and commit notifications for
-            followers that it does not need for a quorum, in order to batch them.
-        append_delay_us_max: How far that delay may grow while a quorum keeps committing entries.
-        stall_us: A leader steps down if a write to its own disk takes longer.
-    """
-
-    heartbeat_us: int = 100 * MS
-    election_us_min: int = 500 * MS
-    election_us_max: int = 1_000 * MS
-    step_down_us: int = 1_000 * MS
-    append_delay_us: int = 10 * MS
-    append_delay_us_max: int = 40 * MS
-    stall_us: int = STALL_US
-
-
-class LogRetention(NamedTuple):
-    """How much of its Raft log a node keeps.
-
-    Attributes:
-        catch_up_entries: Entries that are kept even though all members and state.db have them.
-        entries: Maximum number of entries that are kept for a lagging member.
-        step: The two counts trim the log in steps of this many entries.
-        bytes: Maximum size of the entries that are kept for either reason.
-    """
-
-    catch_up_entries: int = 1_000
-    entries: int = 50_000
-    step: int = 256
-    bytes: int = 1_024 * MIB
-
-
-RETENTION = LogRetention()
 
 
 def check_limits(limits: RequestLimits, timing: Timing) -> None:

@@ -2,9 +2,9 @@
 
 from collections import deque
 
-from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.address import Instant, Local, Outbox
 from dkv_actors.core.messages.messages import LeaderChanged, LogLine, Reason
+from dkv_actors.core.timing import Timing
 from dkv_actors.gateway.requests import ClientRequest, Rejection
 
 

@@ -33,7 +33,6 @@ from dkv._protocol.results import JoinInfoResult
 from dkv._protocol.status import GatewayStatus, NodeStatus
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.access import unpack_access
-from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.address import Instant, Local, Outbox
 from dkv_actors.core.messages.messages import (
     AccessChanged,
@@ -58,6 +57,7 @@ from dkv_actors.core.messages.messages import (
     TailResponse,
     WatchPush,
 )
+from dkv_actors.core.timing import Timing
 from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.gateway.admission import Admission, RejectedRequest
 from dkv_actors.gateway.audit import AuditLog

@@ -21,7 +21,8 @@ from dkv._host.text import printable_lines
 from dkv._limits import INT_MAX, MIB, MS, RequestLimits
 from dkv._redaction import redact
 from dkv_actors.core.kv.retention import StorageLimits
-from dkv_actors.core.limits import RETENTION, Timing
+from dkv_actors.core.raft.settings import RETENTION
+from dkv_actors.core.timing import Timing
 from dkv_actors.runtime.process.etcd_version import DEFAULT_VERSION
 from dkv_cli.entry_point import LazyCommand, restore_default_signals, run
 from dkv_cli.exclusive_options import resolve_exclusive_options

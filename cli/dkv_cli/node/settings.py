@@ -16,8 +16,8 @@ from dkv._ids import (
 from dkv._limits import MS, RequestLimits
 from dkv._security.errors import CertificateError
 from dkv_actors.core.kv.retention import StorageLimits
-from dkv_actors.core.limits import RETENTION, LogRetention, Timing
-from dkv_actors.core.raft.settings import RaftSettings
+from dkv_actors.core.raft.settings import RETENTION, LogRetention, RaftSettings
+from dkv_actors.core.timing import Timing
 from dkv_actors.runtime.settings import CertificateFiles, Settings
 from dkv_cli.node.addresses import NodeAddresses, parse_initial_cluster
 

@@ -6,7 +6,7 @@ from random import Random
 
 from dkv._limits import MS, SECOND
 from dkv._protocol.ops import operation
-from dkv_actors.core.limits import LogRetention
+from dkv_actors.core.raft.settings import LogRetention
 from tests.simulation.permissions.authenticated_world import ROOT, AuthenticatedWorld
 from tests.simulation.permissions.checker import Message, PermissionChecker
 from tests.simulation.permissions.request_generator import SHARED_ROLES, RequestGenerator

@@ -2,7 +2,7 @@
 
 from dkv._errors import Code, ExitCode, FatalError
 from dkv._limits import SECOND
-from dkv_actors.core.limits import LogRetention
+from dkv_actors.core.raft.settings import LogRetention
 from tests.support.compatibility.next_release import NEXT
 from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import HeldFrame, World

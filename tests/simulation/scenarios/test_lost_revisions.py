@@ -12,7 +12,7 @@ from dkv._limits import SECOND
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.revision_gaps import Gap
 from dkv_actors.core.kv.version import id_at
-from dkv_actors.core.limits import LogRetention
+from dkv_actors.core.raft.settings import LogRetention
 from dkv_services.backup.file_format import BackupReader, pack_backup
 from tests.simulation.scenarios.lost_revisions import (
     check_lost_revisions,

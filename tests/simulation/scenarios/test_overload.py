@@ -8,10 +8,11 @@ from dkv._limits import KIB, MIB, MS, SECOND, RequestLimits
 from dkv._protocol.frames import pack_message
 from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
-from dkv_actors.core.limits import MAX_BACKLOG_BYTES, MAX_REQUESTS_PER_PRINCIPAL, RETENTION
+from dkv_actors.core.limits import MAX_REQUESTS_PER_PRINCIPAL
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.entries import WINDOW_BYTES, entry_bytes
 from dkv_actors.core.messages.messages import Apply, FromClient
+from dkv_actors.core.raft.settings import MAX_BACKLOG_BYTES, RETENTION
 from dkv_actors.log.log import MAX_FETCH_BYTES
 from tests.support.actors.gateway_harness import GatewayHarness
 from tests.support.protocol.requests import execute_op, leased_put, pick_follower, txn

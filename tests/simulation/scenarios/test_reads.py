@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from dkv._limits import MS, SECOND
-from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.address import Peer
 from dkv_actors.core.messages.codec import decode_frame, encode_frame
 from dkv_actors.core.messages.messages import (
@@ -21,6 +20,7 @@ from dkv_actors.core.messages.messages import (
     HeartbeatResponse,
     ReadIndex,
 )
+from dkv_actors.core.timing import Timing
 from tests.simulation.scenarios.helpers import held_frames_to
 from tests.support.protocol.requests import pick_follower
 from tests.support.seeds import seeds

@@ -5,7 +5,7 @@ import pytest
 from dkv._limits import SECOND
 from dkv._protocol.status import ClusterInfo
 from dkv._release import CURRENT_RELEASE
-from dkv_actors.core.limits import LogRetention
+from dkv_actors.core.raft.settings import LogRetention
 from tests.simulation.scenarios.recreated_cluster import (
     check_accepted,
     check_recreated_cluster,

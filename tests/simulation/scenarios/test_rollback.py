@@ -13,9 +13,10 @@ from msgspec.structs import replace
 
 from dkv._errors import Code, ExitCode, FatalError
 from dkv._limits import SECOND
-from dkv_actors.core.limits import LogRetention, StateLimits
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.entries import LogPosition
 from dkv_actors.core.messages.messages import AppendEntries, Heartbeat, InstallSnapshot, PreVote
+from dkv_actors.core.raft.settings import LogRetention
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World, accept_all
 from tests.support.stores import SimDisk

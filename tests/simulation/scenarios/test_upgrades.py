@@ -14,7 +14,8 @@ import pytest
 from dkv._errors import ExitCode
 from dkv._limits import MS, SECOND
 from dkv._release import CURRENT_RELEASE
-from dkv_actors.core.limits import RETENTION, LogRetention, StateLimits
+from dkv_actors.core.limits import StateLimits
+from dkv_actors.core.raft.settings import RETENTION, LogRetention
 from tests.simulation.scenarios.helpers import (
     PUT_NEW,
     SHORT_LOG,

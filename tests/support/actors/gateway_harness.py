@@ -19,7 +19,6 @@ from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.access import NO_RULES
 from dkv_actors.core.kv.response import pack_rejection, pack_response
-from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.address import ClientConnection, Instant, Local
 from dkv_actors.core.messages.codec import decode_batch, encode_batch
 from dkv_actors.core.messages.messages import (
@@ -34,6 +33,7 @@ from dkv_actors.core.messages.messages import (
     ReadIndexResponse,
     ReadResponse,
 )
+from dkv_actors.core.timing import Timing
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal

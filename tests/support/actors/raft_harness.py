@@ -10,7 +10,6 @@ from typing import Any
 
 from dkv._limits import MS
 from dkv._release import CURRENT_RELEASE
-from dkv_actors.core.limits import RETENTION, LogRetention
 from dkv_actors.core.messages.address import Instant, Local, Peer
 from dkv_actors.core.messages.entries import Entry, EntryKind, LogPosition, create_entry
 from dkv_actors.core.messages.messages import (
@@ -28,7 +27,7 @@ from dkv_actors.core.raft.configuration import Configuration, MemberRecord, init
 from dkv_actors.core.raft.core import Raft, RecoveredState
 from dkv_actors.core.raft.log_writer import WriteRequest
 from dkv_actors.core.raft.roles import Leader
-from dkv_actors.core.raft.settings import RaftSettings
+from dkv_actors.core.raft.settings import RETENTION, LogRetention, RaftSettings
 
 # Each peer has a name, the id of its data directory (disk id) and the id of its run (boot id).
 N1 = Peer("n1", 11, 101)

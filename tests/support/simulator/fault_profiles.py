@@ -11,7 +11,7 @@ and `loss` is the maximum probability of losing a message. `settings` configures
 
 from dkv._limits import KIB
 from dkv_actors.core.kv.retention import StorageLimits
-from dkv_actors.core.limits import LogRetention
+from dkv_actors.core.raft.settings import LogRetention
 from tests.support.simulator.randomized.focus import Focus
 from tests.support.simulator.randomized.production import SMALL_QUOTA, Production
 from tests.support.simulator.scripting.generator import GENERAL_FAULTS, Profile

@@ -35,7 +35,7 @@ from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.cluster.key_rotation import CertificateChecks
 from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
-from dkv_actors.core.limits import READ_CACHE_BYTES, RETENTION, LogRetention, StateLimits, Timing
+from dkv_actors.core.limits import READ_CACHE_BYTES, StateLimits
 from dkv_actors.core.messages.address import ClientConnection, Instant, Local, PeerConnection
 from dkv_actors.core.messages.codec import decode_batch, decode_frame, encode_batch, encode_frame
 from dkv_actors.core.messages.messages import (
@@ -59,7 +59,8 @@ from dkv_actors.core.messages.messages import (
     Stopped,
 )
 from dkv_actors.core.raft.roles import Leader
-from dkv_actors.core.raft.settings import RaftSettings
+from dkv_actors.core.raft.settings import RETENTION, LogRetention, RaftSettings
+from dkv_actors.core.timing import Timing
 from dkv_actors.runtime.assembly import Actors, NodeSpec, assemble
 from dkv_actors.runtime.settings import Settings
 from tests.support.protocol.outcome import Outcome, parse_outcomes

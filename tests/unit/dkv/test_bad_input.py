@@ -20,7 +20,6 @@ from dkv_actors.core.cluster import admin_requests
 from dkv_actors.core.cluster.admin_requests import AdminRequest
 from dkv_actors.core.cluster.identity import ClusterIdentity
 from dkv_actors.core.cluster.key_rotation import CertificateChecks
-from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.address import Instant, PeerConnection
 from dkv_actors.core.messages.codec import decode_frame, encode_frame
 from dkv_actors.core.messages.messages import (
@@ -40,6 +39,7 @@ from dkv_actors.core.messages.messages import (
 )
 from dkv_actors.core.raft.core import Raft
 from dkv_actors.core.raft.settings import RaftSettings
+from dkv_actors.core.timing import Timing
 from dkv_actors.runtime.process.logger import configure_logging, log_event
 from tests.support.actors.gateway_harness import AutoReadHarness, GatewayHarness
 from tests.support.actors.node_logging import configure_logging_with_clock

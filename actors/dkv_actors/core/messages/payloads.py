@@ -137,8 +137,7 @@ class Batch(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         node: The proposing node. Only its state machine sends the responses to its gateway.
-        boot_id: The random id that the node chose at startup. Responses to batches from before a
-            restart are dropped.
+        boot_id: That node's boot id. Responses to batches from before a restart are dropped.
         number: The gateway's number for the batch.
         requests: The requests, in the order in which they are applied.
         quota: The leader's storage quota in bytes. It is omitted if it is 0, which means none.

@@ -12,7 +12,7 @@ rules.
 
 from typing import NamedTuple
 
-from dkv_actors.core.limits import Timing
+from dkv_actors.core.timing import Timing
 
 _RETRIES_PER_HEARTBEAT = 4
 

@@ -5,8 +5,8 @@ from collections import deque
 from msgspec import Struct
 
 from dkv._limits import NEVER_US
-from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.address import Destination
+from dkv_actors.core.timing import Timing
 
 
 class PendingRead(Struct, frozen=True):

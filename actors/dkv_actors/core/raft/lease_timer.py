@@ -7,8 +7,9 @@ performs the expiry.
 """
 
 from dkv._limits import MS
-from dkv_actors.core.limits import EXPIRY_GRACE_US, Timing
+from dkv_actors.core.limits import EXPIRY_GRACE_US
 from dkv_actors.core.messages.messages import NextExpiry
+from dkv_actors.core.timing import Timing
 
 
 class ClusterClock:

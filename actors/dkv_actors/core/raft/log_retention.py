@@ -4,12 +4,12 @@ Both depend on the state machine's progress. A committed entry is first dispatch
 state machine), and becomes durable when the state machine has written its effects to disk.
 """
 
-from dkv_actors.core.limits import MAX_BACKLOG_BYTES
 from dkv_actors.core.messages.entries import WINDOW_BYTES
 from dkv_actors.core.messages.messages import MAX_APPEND_BYTES
 from dkv_actors.core.raft.core import Raft
 from dkv_actors.core.raft.member_health import is_alive
 from dkv_actors.core.raft.roles import Leader
+from dkv_actors.core.raft.settings import MAX_BACKLOG_BYTES
 
 
 def trim(raft: Raft) -> None:

@@ -11,7 +11,6 @@ the followers and then to the leader's own disk, so that the writes run in paral
 
 from dkv._errors import Code
 from dkv._limits import MAX_IMPLICIT_DELETE_BYTES, MS
-from dkv_actors.core.limits import MAX_BACKLOG_BYTES
 from dkv_actors.core.messages.address import GATEWAY, Peer
 from dkv_actors.core.messages.entries import EntryKind, create_entry
 from dkv_actors.core.messages.messages import (
@@ -24,6 +23,7 @@ from dkv_actors.core.messages.messages import (
 from dkv_actors.core.messages.payloads import pack_batch
 from dkv_actors.core.raft.core import Raft
 from dkv_actors.core.raft.roles import Leader
+from dkv_actors.core.raft.settings import MAX_BACKLOG_BYTES
 
 # While leases exist, the cluster time is written to the log at least this often.
 CLOCK_CHECKPOINT_INTERVAL_MS = 1_000

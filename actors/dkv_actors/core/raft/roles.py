@@ -11,7 +11,6 @@ from msgspec import Struct
 
 from dkv._ids import UNKNOWN
 from dkv_actors.core.counters import Histogram
-from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.address import Peer
 from dkv_actors.core.messages.messages import DiskPressure, RequestVote
 from dkv_actors.core.raft.configuration import Configuration
@@ -25,6 +24,7 @@ from dkv_actors.core.raft.leader_state import (
 from dkv_actors.core.raft.lease_timer import ClusterClock, LeaseTimer
 from dkv_actors.core.raft.progress import Progress
 from dkv_actors.core.raft.quorum import majority, majority_value
+from dkv_actors.core.timing import Timing
 
 # The leader remembers this many periodic heartbeats, to estimate the age of forwarded requests and
 # the lag of learners.

@@ -2,9 +2,32 @@
 
 from typing import NamedTuple
 
+from dkv._limits import MIB
 from dkv._release import CURRENT_RELEASE, Release
-from dkv_actors.core.limits import RETENTION, LogRetention, Timing
 from dkv_actors.core.messages.messages import MAX_APPEND_BYTES
+from dkv_actors.core.timing import Timing
+
+# The leader rejects puts if its key-value database, state.db, lags its log by more than this.
+MAX_BACKLOG_BYTES = 64 * MIB
+
+
+class LogRetention(NamedTuple):
+    """How much of its Raft log a node keeps.
+
+    Attributes:
+        catch_up_entries: Entries that are kept even though all members and state.db have them.
+        entries: Maximum number of entries that are kept for a lagging member.
+        step: The two counts trim the log in steps of this many entries.
+        bytes: Maximum size of the entries that are kept for either reason.
+    """
+
+    catch_up_entries: int = 1_000
+    entries: int = 50_000
+    step: int = 256
+    bytes: int = 1_024 * MIB
+
+
+RETENTION = LogRetention()
 
 
 class RaftSettings(NamedTuple):

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 
 from dkv_actors.core.health import PARTS
-from dkv_actors.core.limits import STALL_US
+from dkv_actors.core.timing import STALL_US
 
 
 class Watchdog:

@@ -8,8 +8,9 @@ from typing import Any, NamedTuple, Self, TypeVar
 from dkv._limits import KIB, MS, SECOND, RequestLimits
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
-from dkv_actors.core.limits import RETENTION, LogRetention, Timing
 from dkv_actors.core.messages.messages import DiskPressure
+from dkv_actors.core.raft.settings import RETENTION, LogRetention
+from dkv_actors.core.timing import Timing
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World

@@ -21,8 +21,8 @@ from dkv._limits import (
 from dkv._protocol import ops
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.steps import StepSizes
-from dkv_actors.core.limits import LogRetention
 from dkv_actors.core.messages.messages import MAX_CHUNKS_IN_FLIGHT, DiskPressure
+from dkv_actors.core.raft.settings import LogRetention
 from tests.support.simulator.progress.cluster import FAULTS, MBIT, Cluster, Conditions
 
 

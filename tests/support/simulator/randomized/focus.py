@@ -6,8 +6,8 @@ A plan is the cluster configuration and fault schedule that a random seed determ
 from random import Random
 from typing import NamedTuple
 
-from dkv_actors.core.limits import RETENTION, LogRetention
 from dkv_actors.core.messages.messages import CHUNK_BYTES
+from dkv_actors.core.raft.settings import RETENTION, LogRetention
 from tests.support.simulator.randomized.plan import Plan, generate_faults, generate_plan
 from tests.support.simulator.randomized.production import Production
 

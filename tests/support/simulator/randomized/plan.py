@@ -13,8 +13,9 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, NamedTuple
 
-from dkv_actors.core.limits import READ_CACHE_BYTES, RETENTION, LogRetention, StateLimits
+from dkv_actors.core.limits import READ_CACHE_BYTES, StateLimits
 from dkv_actors.core.messages.messages import CHUNK_BYTES
+from dkv_actors.core.raft.settings import RETENTION, LogRetention
 from tests.support.simulator.randomized.faults import CORRUPTION_KINDS, LEADER
 from tests.support.simulator.randomized.production import Production, generate_production
 

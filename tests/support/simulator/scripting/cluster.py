@@ -12,11 +12,13 @@ from typing import Any, NamedTuple
 
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
-from dkv_actors.core.limits import RETENTION, LogRetention, StateLimits, Timing
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages import messages
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.codec import decode_frame, encode_frame
 from dkv_actors.core.messages.messages import MAX_APPEND_BYTES, Persist, PreVote
+from dkv_actors.core.raft.settings import RETENTION, LogRetention
+from dkv_actors.core.timing import Timing
 from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.world import HeldFrame, World
 

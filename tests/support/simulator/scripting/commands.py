@@ -15,8 +15,10 @@ from msgspec import structs
 from dkv._limits import DEFAULT_REQUEST_TTL_MS, MS, SECOND
 from dkv._protocol.ops import operation
 from dkv_actors.core.kv.steps import StepSizes
-from dkv_actors.core.limits import RETENTION, LogRetention, StateLimits, Timing
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.messages import MAX_APPEND_BYTES
+from dkv_actors.core.raft.settings import RETENTION, LogRetention
+from dkv_actors.core.timing import Timing
 from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.forgery import send_forged_messages
 from tests.support.simulator.randomized.churn import Churn

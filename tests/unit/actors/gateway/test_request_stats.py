@@ -11,8 +11,8 @@ import pytest
 from dkv._limits import MS
 from dkv._protocol.ops import operation
 from dkv_actors.core.counters import Counters
-from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.messages import Applied, LeaderChanged, Stop
+from dkv_actors.core.timing import Timing
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.runtime.process.logger import log_event

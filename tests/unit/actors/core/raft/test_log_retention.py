@@ -7,7 +7,6 @@ terms.
 import pytest
 
 from dkv._limits import MIB
-from dkv_actors.core.limits import RETENTION, LogRetention
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import (
     AdvanceBase,
@@ -17,6 +16,7 @@ from dkv_actors.core.messages.messages import (
     Durable,
     Heartbeat,
 )
+from dkv_actors.core.raft.settings import RETENTION, LogRetention
 from tests.support.actors.raft_harness import (
     N1,
     N2,
