@@ -52,7 +52,7 @@ from dkv_actors.core.messages.messages import (
 )
 from dkv_actors.core.raft import handlers, transfer, turn
 from dkv_actors.core.raft.configuration import Configuration, MemberRecord
-from dkv_actors.core.raft.core import ConfigChangeEvent, Raft
+from dkv_actors.core.raft.core import ConfigChangeEvent, HeartbeatEvent, Raft
 from dkv_actors.core.raft.log_writer import WriteRequest
 from dkv_actors.core.raft.roles import Leader
 
@@ -194,8 +194,10 @@ class Consensus:
             self._begin_shutdown()
         else:
             self._handle_cluster_message(sender, msg)
-        if self._raft.events or self._admin.pending:
+        if self._raft.events:
             self._process_raft_events()
+        if self._admin.pending:
+            self._admin.poll()
 
     def _handle_cluster_message(self, sender: Peer, msg: Message) -> None:
         self._raft.request_maintenance()
@@ -219,17 +221,17 @@ class Consensus:
                 self._load_certificates(msg)
 
     def _process_raft_events(self) -> None:
-        """Bring the cluster components up to date with Raft, before the next message uses them."""
+        """Bring the other components up to date with Raft, before the next step uses them."""
         for event in self._raft.take_events():
-            if isinstance(event, ConfigChangeEvent):
-                self._address_book.apply_config_change(event.old_config, event.new_config)
-            else:
-                if event.is_caught_up:
-                    # While this node lags, it learns of new members from its peers' reports, called
-                    # introductions. Now that its own log is current, it no longer needs them.
-                    self._address_book.clear_introductions()
-                self._hash_checker.on_heartbeat()
-        self._admin.poll()
+            match event:
+                case HeartbeatEvent():
+                    if event.is_caught_up:
+                        # While this node lags, it learns of new members from its peers. Now that
+                        # its own log is current, it no longer needs their introductions.
+                        self._address_book.clear_introductions()
+                    self._hash_checker.on_heartbeat()
+                case ConfigChangeEvent():
+                    self._address_book.apply_config_change(event.old_config, event.new_config)
 
     def _run_maintenance(self, outbox: Outbox) -> None:
         """Do the periodic work of Raft and the cluster components."""
@@ -239,8 +241,11 @@ class Consensus:
             # change and does not know the new leader. A Hello gives its peers a chance to tell it.
             self._announcer.broadcast_hello()
         self._announcer.maybe_update_own_record()
+        turn.run_timers(raft)
+        self._process_raft_events()
         turn.run_maintenance(raft)
         self._process_raft_events()
+        self._admin.poll()
         self._leader_notifier.update()
         self._catch_up.update()
         self._watch_hints.update()

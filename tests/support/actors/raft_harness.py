@@ -129,6 +129,7 @@ class RaftHarness:
 
     def finish_turn(self) -> list[tuple[Any, Any]]:
         if self.raft.needs_maintenance or self.raft.now.us >= self.raft.role.deadline:
+            turn.run_timers(self.raft)
             turn.run_maintenance(self.raft)
         turn.finish(self.raft)
         return self.raft.take_outbox()

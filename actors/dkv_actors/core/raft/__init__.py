@@ -10,6 +10,7 @@ The caller drives a `core.Raft` in turns, each of which handles one batch of mes
     for sender, msg in batch:
         handlers.receive(raft, sender, msg)
     if raft.needs_maintenance or now.us >= raft.role.deadline:
+        turn.run_timers(raft)
         turn.run_maintenance(raft)
     next_turn_us = turn.finish(raft)
     deliver(raft.take_outbox())

@@ -13,7 +13,7 @@ They always satisfy durable_index <= dispatched_index <= min(commit_index, persi
 
 from collections.abc import Callable
 from random import Random
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple, NoReturn, TypeVar
 
 from dkv._errors import Code, ExitCode, FatalError
 from dkv._ids import UNKNOWN
@@ -52,6 +52,8 @@ from dkv_actors.core.raft.settings import RaftSettings
 from dkv_actors.core.raft.state_machine_tracker import StateMachineTracker
 
 NO_VOTE = 0
+
+_RoleT = TypeVar("_RoleT", bound=Role)
 
 
 class RecoveredState(NamedTuple):
@@ -110,7 +112,13 @@ class HeartbeatEvent(NamedTuple):
     is_caught_up: bool
 
 
-Event = ConfigChangeEvent | HeartbeatEvent
+class RoleChangeEvent(NamedTuple):
+    """This node has entered `role`. Whatever belonged to its previous role has ended."""
+
+    role: Role
+
+
+Event = ConfigChangeEvent | HeartbeatEvent | RoleChangeEvent
 
 
 class Raft:
@@ -122,7 +130,7 @@ class Raft:
         me: This node's name, disk id and boot id (a random id for this run of the process).
         now: The time at which the current turn started.
         outbox: The messages to send at the end of the turn.
-        events: Notifications for `dkv_actors.core.cluster`, which Raft does not call directly.
+        events: Notifications for the code on top of Raft, which Raft never calls.
         needs_maintenance: Whether this turn must run `turn.run_maintenance`, the slower pass over
             timers, membership and log compaction.
         append_latency: Microseconds from an AppendEntries to its acknowledgement, as leader.
@@ -289,14 +297,13 @@ class Raft:
         if term > self.term:
             self.term = term
             self.voted_for = NO_VOTE
-        self.role = Follower(self.now.us, self._random_election_timeout())
+        self._enter_role(Follower(self.now.us, self._random_election_timeout()))
         self.request_maintenance()
 
     def become_pre_candidate(self) -> PreCandidate:
         """Become a pre-candidate, which changes neither the term nor the vote."""
         self.counters.add("pre_votes")
-        self.role = PreCandidate(self.now.us + self._random_election_timeout())
-        return self.role
+        return self._enter_role(PreCandidate(self.now.us + self._random_election_timeout()))
 
     def become_candidate(self, *, is_transfer: bool) -> Candidate:
         """Start a new term and vote for this node. The caller must persist both."""
@@ -311,13 +318,13 @@ class Raft:
             acknowledged=self.member_acks,
         )
         resend_at_us = self.now.us + self.timing.heartbeat_us if is_transfer else NEVER_US
-        self.role = Candidate(self.now.us + self._random_election_timeout(), request, resend_at_us)
-        return self.role
+        deadline_us = self.now.us + self._random_election_timeout()
+        return self._enter_role(Candidate(deadline_us, request, resend_at_us))
 
     def become_leader(self) -> Leader:
         """Become the leader of the current term."""
         self.counters.add("elections_won")
-        self.role = Leader(
+        leader = Leader(
             me=self.me,
             timing=self.timing,
             now_us=self.now.us,
@@ -325,8 +332,13 @@ class Raft:
             cluster_time_ms=self.cluster_time_ms,
             durable_index=self.state_machine.durable_index,
         )
-        self.sync_progress(self.role)
-        return self.role
+        self.sync_progress(leader)
+        return self._enter_role(leader)
+
+    def _enter_role(self, role: _RoleT) -> _RoleT:
+        self.role = role
+        self.emit(RoleChangeEvent(role))
+        return role
 
     def begin_failover(self) -> None:
         """Forget the leader, because it has exited, and let the election timer expire."""

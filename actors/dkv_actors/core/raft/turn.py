@@ -6,6 +6,9 @@ trimming. To keep reads and writes cheap, most turns skip it. Maintenance runs:
 - at the role's deadline and with periodic heartbeats, so no work waits longer than a heartbeat;
 - after `Raft.request_maintenance`, which every uncommon message triggers;
 - in every turn until the node has reached a steady state.
+
+It has two halves, `run_timers` and `run_maintenance`. Between them, the caller can append entries
+or start a transfer, and knows that a leader has just checked its quorum.
 """
 
 from dkv_actors.core.messages.address import Local
@@ -56,20 +59,26 @@ def finish(raft: Raft) -> int:
     return deadline
 
 
-def run_maintenance(raft: Raft) -> None:
-    """Handle expired timers, and do the other work that most turns skip.
-
-    Raises:
-        EvictedError: This node was removed from the cluster.
-    """
+def run_timers(raft: Raft) -> None:
+    """Begin maintenance: start an election, send heartbeats or step down, if that is due."""
     raft.maybe_end_failover()
     role = raft.role
     if isinstance(role, Leader):
-        _run_leader_maintenance(raft, role)
+        _run_leader_timers(raft, role)
     elif raft.now.us >= role.deadline:
         election.pre_campaign(raft)
     elif isinstance(role, Candidate) and raft.now.us >= role.resend_at_us:
         election.resend_vote_requests(raft, role)
+
+
+def run_maintenance(raft: Raft) -> None:
+    """Complete maintenance: advance membership changes and transfers, and trim the log.
+
+    Raises:
+        EvictedError: This node was removed from the cluster.
+    """
+    if isinstance(raft.role, Leader):
+        _run_leader_maintenance(raft, raft.role)
     membership.exit_if_removed(raft)
     raft.persist_hard_state()
     snapshots.end_finished_transfers(raft)
@@ -92,22 +101,22 @@ def _is_steady_state(raft: Raft) -> bool:
     )
 
 
-def _run_leader_maintenance(raft: Raft, leader: Leader) -> None:
-    # A `Peer` identifies one run of a node, so it changes when the node restarts. Refresh each
-    # follower's `Peer`, so that messages are addressed to the run that is current.
+def _run_leader_timers(raft: Raft, leader: Leader) -> None:
     for progress in leader.followers:
         replication.refresh_peer(raft, leader, progress)
     if _must_step_down(raft, leader):
         raft.become_follower(raft.term)
-        return
-    if raft.now.us >= leader.deadline:
+    elif raft.now.us >= leader.deadline:
         replication.broadcast_heartbeat(raft, leader)
         transfer.hand_over_if_disk_low(raft, leader)
         # A node is stalled if one step of its work, such as a disk sync, hangs for seconds.
         transfer.hand_over_if_stalled(raft, leader)
+
+
+def _run_leader_maintenance(raft: Raft, leader: Leader) -> None:
+    proposals.propose_housekeeping(raft, leader)  # Lease expiry and automatic compaction.
     bootstrap.maybe_complete(raft, leader)
     membership.propose_automatic_change(raft, leader)
-    proposals.propose_housekeeping(raft, leader)  # Lease expiry and automatic compaction.
     if _is_no_longer_voter(raft):
         transfer.hand_over_after_removal(raft, leader)
         raft.become_follower(raft.term)
