@@ -11,6 +11,7 @@ keys.
 from msgspec.structs import replace
 
 from dkv._protocol.status import ConsensusStatus
+from dkv_actors.consensus.policies import Policies
 from dkv_actors.core.cluster import bootstrap_guard
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.cluster.admin import Admin
@@ -52,7 +53,7 @@ from dkv_actors.core.messages.messages import (
 )
 from dkv_actors.core.raft import handlers, transfer, turn
 from dkv_actors.core.raft.configuration import Configuration, MemberRecord
-from dkv_actors.core.raft.core import ConfigChangeEvent, HeartbeatEvent, Raft
+from dkv_actors.core.raft.core import ConfigChangeEvent, HeartbeatEvent, Raft, RoleChangeEvent
 from dkv_actors.core.raft.log_writer import WriteRequest
 from dkv_actors.core.raft.roles import Leader
 
@@ -118,6 +119,7 @@ class Consensus:
         # Decides how much of the log this node must apply before its permissions are up to date.
         self._catch_up = CatchUp(raft)
         self._watch_hints = WatchHints(raft)
+        self._policies = Policies(raft)
 
         self._is_started = False
         # During shutdown, leadership may be transferred until this time. Otherwise 0.
@@ -232,17 +234,21 @@ class Consensus:
                     self._hash_checker.on_heartbeat()
                 case ConfigChangeEvent():
                     self._address_book.apply_config_change(event.old_config, event.new_config)
+                case RoleChangeEvent():
+                    self._policies.on_role_change(event.role)
 
     def _run_maintenance(self, outbox: Outbox) -> None:
-        """Do the periodic work of Raft and the cluster components."""
+        """Do the periodic work of Raft, the policies and the cluster components."""
         raft = self._raft
-        if raft.now.us >= raft.role.deadline and not isinstance(raft.role, Leader):
+        is_timer_due = raft.now.us >= raft.role.deadline
+        if is_timer_due and not isinstance(raft.role, Leader):
             # The election timer has expired, perhaps because this node has missed a membership
             # change and does not know the new leader. A Hello gives its peers a chance to tell it.
             self._announcer.broadcast_hello()
         self._announcer.maybe_update_own_record()
         turn.run_timers(raft)
         self._process_raft_events()
+        self._policies.run_maintenance(is_heartbeat=is_timer_due)
         turn.run_maintenance(raft)
         self._process_raft_events()
         self._admin.poll()

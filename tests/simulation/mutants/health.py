@@ -1,6 +1,7 @@
 """Mutants of the rules by which a member counts as able to persist a write."""
 
-from dkv_actors.core.raft import member_health, transfer
+from dkv_actors.consensus.handover import Handover
+from dkv_actors.core.raft import member_health
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_health
 
@@ -18,6 +19,6 @@ HEALTH = (
         test_health.stalled_leader_hands_over,
         # A node is stalled if one of its components hangs, for example in a disk write.
         # `stall_problem` describes that condition, and returns "" if nothing hangs.
-        (Edit(transfer, "hand_over_if_stalled", "stall_problem(raft.stalled_component)", "''"),),
+        (Edit(Handover, "_hand_over_if_stalled", "stall_problem(raft.stalled_component)", "''"),),
     ),
 )

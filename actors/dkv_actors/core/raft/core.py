@@ -330,7 +330,6 @@ class Raft:
             now_us=self.now.us,
             first_index=self.log.last.index + 1,
             cluster_time_ms=self.cluster_time_ms,
-            durable_index=self.state_machine.durable_index,
         )
         self.sync_progress(leader)
         return self._enter_role(leader)

@@ -114,15 +114,12 @@ class LeadershipTransfer:
         target: The name of the intended next leader, or "" if no transfer is in progress.
         timeout_now_sent: Whether the target has been told to start an election.
         deadline_us: When the transfer is aborted.
-        backoff_until_us: A leader tries to hand over when it is stalled, for example by a hanging
-            disk write. It does not try again before this time.
     """
 
     def __init__(self) -> None:
         self.target = ""
         self.timeout_now_sent = False
         self.deadline_us = 0
-        self.backoff_until_us = 0
 
     def start(self, target: str, deadline_us: int) -> None:
         """Start a transfer, replacing any transfer in progress."""
@@ -137,37 +134,3 @@ class LeadershipTransfer:
     def abort(self) -> None:
         """Give up the transfer, so that the leader accepts proposals again."""
         self.target = ""
-
-    def back_off(self, until_us: int) -> None:
-        """Keep a stall from triggering another transfer before the given time."""
-        self.backoff_until_us = until_us
-
-
-class LocalHealthTimers:
-    """Measures how long the leader has had a local problem that could justify a transfer."""
-
-    def __init__(self, durable_index: int, now_us: int) -> None:
-        self._low_disk_since_us = 0
-        self._durable_index = durable_index
-        self._last_apply_progress_us = now_us
-
-    def track_low_disk(self, now_us: int) -> int:
-        """Record that disk space is low, and return for how many microseconds it has been."""
-        if not self._low_disk_since_us:
-            self._low_disk_since_us = now_us
-        return now_us - self._low_disk_since_us
-
-    def reset_low_disk(self) -> None:
-        """Stop the timer that `track_low_disk` has started."""
-        self._low_disk_since_us = 0
-
-    def track_apply(self, durable_index: int, dispatched_index: int, now_us: int) -> int:
-        """Return for how many microseconds the state machine has had work but made no progress.
-
-        It has been sent the entries through `dispatched_index`, and has written the effects of
-        those through `durable_index` to disk.
-        """
-        if durable_index > self._durable_index or durable_index >= dispatched_index:
-            self._durable_index = durable_index
-            self._last_apply_progress_us = now_us
-        return now_us - self._last_apply_progress_us

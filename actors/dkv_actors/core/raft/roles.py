@@ -17,7 +17,6 @@ from dkv_actors.core.raft.configuration import Configuration
 from dkv_actors.core.raft.disk_reservations import DiskReservations
 from dkv_actors.core.raft.leader_state import (
     LeadershipTransfer,
-    LocalHealthTimers,
     ReadIndexQueue,
     SendSchedule,
 )
@@ -171,8 +170,6 @@ class Leader(Role):
         clock: The cluster time.
         send_schedule: The fastest majority is sent new entries at once, and the other members get
             them later in batches. This decides when those batches are due.
-        health_timers: How long the leader has had a local problem, such as low disk space, that
-            could justify a leadership transfer.
         lease_timer: Decides when to append an entry that expires clients' leases.
     """
 
@@ -184,7 +181,6 @@ class Leader(Role):
         now_us: int,
         first_index: int,
         cluster_time_ms: int,
-        durable_index: int,
     ) -> None:
         super().__init__(now_us)
         self.leader = me
@@ -203,7 +199,6 @@ class Leader(Role):
         self.send_schedule = SendSchedule(first_index)
         self.reads = ReadIndexQueue()
         self.transfer = LeadershipTransfer()
-        self.health_timers = LocalHealthTimers(durable_index, now_us)
         self.clock = ClusterClock(cluster_time_ms, now_us, max_step_us=timing.election_us_min)
         self.lease_timer = LeaseTimer(now_us, timing)
 

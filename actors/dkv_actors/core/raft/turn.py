@@ -108,9 +108,6 @@ def _run_leader_timers(raft: Raft, leader: Leader) -> None:
         raft.become_follower(raft.term)
     elif raft.now.us >= leader.deadline:
         replication.broadcast_heartbeat(raft, leader)
-        transfer.hand_over_if_disk_low(raft, leader)
-        # A node is stalled if one step of its work, such as a disk sync, hangs for seconds.
-        transfer.hand_over_if_stalled(raft, leader)
 
 
 def _run_leader_maintenance(raft: Raft, leader: Leader) -> None:

@@ -1,0 +1,100 @@
+"""Hands the leadership to a healthier voter when the leader is low on disk space or stalled."""
+
+from dkv_actors.core.health import stall_problem
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import LogLine
+from dkv_actors.core.raft import transfer
+from dkv_actors.core.raft.core import Raft
+from dkv_actors.core.raft.member_health import is_alive
+from dkv_actors.core.raft.quorum import majority
+from dkv_actors.core.raft.roles import Leader
+
+# A state machine can be busy without being stalled. If it applies no waiting entry for this many
+# stall timeouts, the leader transfers its leadership all the same.
+_SLOW_APPLY_STALL_TIMEOUTS = 10
+
+
+class Handover:
+    """Watches the health of this node during one term as leader."""
+
+    def __init__(self, raft: Raft, leader: Leader) -> None:
+        self._raft = raft
+        self._leader = leader
+        self._low_disk_since_us = 0
+        self._durable_index = raft.state_machine.durable_index
+        self._last_apply_progress_us = raft.now.us
+        self._backoff_until_us = 0
+
+    def check(self) -> None:
+        """Start a transfer if one would help. Call this with each periodic heartbeat."""
+        self._hand_over_if_disk_low()
+        self._hand_over_if_stalled()
+
+    def _hand_over_if_disk_low(self) -> None:
+        """Transfer leadership if this node is low on disk space and a majority has more space.
+
+        A leader without disk space rejects writes for the whole cluster.
+        """
+        raft = self._raft
+        leader = self._leader
+        if not raft.disk_pressure or leader.transfer.target:
+            self._low_disk_since_us = 0
+            return
+        if not self._low_disk_since_us:
+            self._low_disk_since_us = raft.now.us
+        # All disks may have filled up at the same moment, and then a transfer would not help. So
+        # wait until the other members have had time to report their own disk pressure.
+        if raft.now.us - self._low_disk_since_us < raft.timing.election_us_max:
+            return
+        voters_with_space = {
+            voter.name
+            for voter in leader.voters
+            if voter.name != raft.name
+            and voter.acked_round > 0  # It has answered a heartbeat, so its status is known.
+            and is_alive(raft, voter)
+            and voter.status.disk_pressure < raft.disk_pressure
+        }
+        targets = [
+            name for name in transfer.healthy_targets(raft, leader) if name in voters_with_space
+        ]
+        if targets and len(voters_with_space) >= majority(len(leader.voters)):
+            raft.counters.add("transfers_disk_pressure")
+            transfer.start(raft, leader, targets[0])
+
+    def _hand_over_if_stalled(self) -> None:
+        """Transfer leadership to a healthy voter if this node is stalled.
+
+        Every write passes through the leader. Requests would pile up on a stalled leader, and the
+        whole cluster would stop accepting writes even though the other members are healthy.
+        """
+        raft = self._raft
+        leader = self._leader
+        problem = stall_problem(raft.stalled_component)
+        is_slow = self._track_apply() > _SLOW_APPLY_STALL_TIMEOUTS * raft.timing.stall_us
+        if not problem and is_slow:
+            # No thread hangs, but entries are waiting. This happens, for example, while a large
+            # database is verified after a restart.
+            problem = "is applying log entries too slowly"
+        if not problem or leader.transfer.target or raft.now.us < self._backoff_until_us:
+            return
+        if targets := transfer.healthy_targets(raft, leader):
+            # Writes wait during a transfer, so a failed transfer must not be repeated at once.
+            self._backoff_until_us = (
+                raft.now.us + raft.timing.election_us_max + raft.timing.stall_us
+            )
+            message = f"transferring leadership to {targets[0]}, because this node {problem}"
+            raft.send(
+                Local.EVENT_LOOP,
+                LogLine(severity="warning", reason="disk_stalled", message=message),
+            )
+            transfer.start(raft, leader, targets[0])
+
+    def _track_apply(self) -> int:
+        """Return for how many microseconds the state machine has had work but made no progress."""
+        raft = self._raft
+        durable_index = raft.state_machine.durable_index
+        is_idle = durable_index >= raft.state_machine.dispatched_index
+        if is_idle or durable_index > self._durable_index:
+            self._durable_index = durable_index
+            self._last_apply_progress_us = raft.now.us
+        return raft.now.us - self._last_apply_progress_us
