@@ -40,6 +40,7 @@ from dkv_actors.core.messages.messages import (
     LogLine,
     MemberCertificate,
     Message,
+    NextExpiry,
     OutgoingFrame,
     PeerDisconnected,
     PeerDown,
@@ -62,6 +63,7 @@ NON_RAFT_MESSAGES = frozenset(
         AccessChanged,
         AdminCall,
         AdminResponse,
+        NextExpiry,
         StateHashed,
         WatchHint,
         PeerDisconnected,
@@ -211,6 +213,8 @@ class Consensus:
             case AccessChanged():
                 self._address_book.update_revocations(unpack_access(msg.access))
                 self._peer_filter.invalidate()
+            case NextExpiry():
+                self._policies.record_next_expiry(msg)
             case StateHashed():
                 self._hash_checker.handle_report(sender, msg)
             case WatchHint():

@@ -4,6 +4,9 @@ They sit on top of Raft: they read its state and call its functions, and Raft kn
 """
 
 from dkv_actors.consensus.handover import Handover
+from dkv_actors.consensus.lease_expiry import LeaseExpiry
+from dkv_actors.core.messages.messages import NextExpiry
+from dkv_actors.core.raft import proposals
 from dkv_actors.core.raft.core import Raft
 from dkv_actors.core.raft.roles import Leader, Role
 
@@ -13,15 +16,25 @@ class _LeaderPolicies:
 
     def __init__(self, raft: Raft, leader: Leader) -> None:
         self.leader = leader
+        self.lease_expiry = LeaseExpiry(raft, leader)
         self.handover = Handover(raft, leader)
 
 
 class Policies:
-    """Runs the policies whenever this node leads."""
+    """Runs the policies whenever this node leads.
+
+    A follower also remembers what its state machine has asked for. The state machine does not ask
+    again when this node is elected, or when an entry is lost with its leader.
+    """
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self._leading: _LeaderPolicies | None = None
+        self._next_expiry = NextExpiry(0)
+
+    def record_next_expiry(self, msg: NextExpiry) -> None:
+        """Remember when the next lease or session expires."""
+        self._next_expiry = msg
 
     def on_role_change(self, role: Role) -> None:
         """Discard the state of the previous role, and start afresh if this node now leads."""
@@ -34,3 +47,11 @@ class Policies:
             return
         if is_heartbeat:
             leading.handover.check()
+        if self._raft.commit_index < leading.leader.first_index:
+            return  # No entry of this term is committed yet.
+        if proposals.rejection_reason(self._raft, leading.leader, needs_space=False) is not None:
+            # Renewals are being rejected, so leases must not expire now. Postpone expiry even if no
+            # lease is known, because a slow state machine may not have reported its leases yet.
+            leading.lease_expiry.postpone()
+            return
+        leading.lease_expiry.propose(self._next_expiry)

@@ -684,7 +684,7 @@ CATALOGUE = (
         "A leader proposes an EXPIRE entry only once. If that entry is lost, sessions never "
         "expire.",
         fault_profiles.IDLE_SESSIONS,
-        (EXPIRY_FORGOTTEN,),
+        EXPIRY_FORGOTTEN,
     ),
     Mutant(
         "results_ignore_boot_id",

@@ -3,6 +3,8 @@
 from dkv.client._lease import AsyncLease
 from dkv.client._locks.contenders import QueuePosition
 from dkv.client._locks.lock_permit import LockPermit
+from dkv_actors.consensus.lease_expiry import LeaseExpiry
+from dkv_actors.consensus.policies import Policies
 from dkv_actors.core.kv import compaction
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.entry_budget import EntryBudget
@@ -11,7 +13,6 @@ from dkv_actors.core.kv.reads import list_leases as lease_list
 from dkv_actors.core.kv.reads.watch_poll import WatchPoll
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.txn import TxnEvaluator
-from dkv_actors.core.raft import lease_timer, proposals
 from dkv_actors.gateway import admission
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
@@ -23,11 +24,14 @@ from tests.support.actors.entry_budget import check_entries_stay_within_budget
 from tests.support.simulator import fault_profiles
 
 # The leader forgets the next expiry deadline as soon as it proposes the EXPIRE entry for it.
-EXPIRY_FORGOTTEN = Edit(
-    proposals,
-    "_propose_expiry",
-    "leader.lease_timer.await_entry(raft.log.last.index)",
-    "raft.state_machine.observe(type(expiry)(0, expiry.applied_index, expiry.has_leases))",
+EXPIRY_FORGOTTEN = (
+    Edit(LeaseExpiry, "propose", "self._last_expire_index = raft.log.last.index", "return True"),
+    Edit(
+        Policies,
+        "run_maintenance",
+        "leading.lease_expiry.propose(self._next_expiry)",
+        "if leading.lease_expiry.propose(self._next_expiry): self._next_expiry = NextExpiry(0)",
+    ),
 )
 
 DATA_MODEL = (
@@ -136,13 +140,13 @@ DATA_MODEL = (
         "A leader clears its expiry deadline when it appends an EXPIRE entry. If that entry is "
         "lost and the node is reelected, leases never expire.",
         fault_profiles.NEW_LEADERS,
-        (EXPIRY_FORGOTTEN,),
+        EXPIRY_FORGOTTEN,
     ),
     Mutant(
         "no_grace_period_after_election",
         "A new leader lets leases expire before their holders have had time to find it.",
         fault_profiles.NEW_LEADERS,
-        (Edit(lease_timer.LeaseTimer, "__init__", "now_us + self._grace_us", "0"),),
+        (Edit(LeaseExpiry, "__init__", "raft.now.us + self._grace_us", "0"),),
     ),
     Mutant(
         "lease_keys_in_set_order",

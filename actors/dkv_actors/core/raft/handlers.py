@@ -27,7 +27,6 @@ from dkv_actors.core.messages.messages import (
     Installed,
     InstallSnapshot,
     Message,
-    NextExpiry,
     Persisted,
     PreVote,
     PreVoteResponse,
@@ -238,11 +237,9 @@ def _handle_health_report(
     raft.observe_local_health(msg)
 
 
-def _handle_state_machine_report(
-    raft: Raft, _role: Role, _sender: Peer, msg: Durable | NextExpiry
-) -> None:
-    """Record how far the state is durable, or when the next lease or session expires."""
-    raft.state_machine.observe(msg)
+def _handle_durable(raft: Raft, _role: Role, _sender: Peer, msg: Durable) -> None:
+    """Record how far the state machine's database is on disk."""
+    raft.state_machine.record_durable(msg)
 
 
 # -- The dispatch table --------------------------------------------------------------------------
@@ -296,9 +293,8 @@ _ROUTES: dict[type[Message], _Route] = {
     BaseAdvanced: _Route(Role, _handle_base_advanced),
     DiskSpaceChanged: _Route(Role, _handle_health_report),
     StallChanged: _Route(Role, _handle_health_report),
-    Durable: _Route(Role, _handle_state_machine_report),
+    Durable: _Route(Role, _handle_durable),
     Expedite: _Route(Leader, replication.handle_expedite),
-    NextExpiry: _Route(Role, _handle_state_machine_report),
 }
 
 HANDLERS: dict[tuple[type[Role], type[Message]], Handler] = {

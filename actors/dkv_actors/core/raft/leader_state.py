@@ -4,7 +4,7 @@ from collections import deque
 
 from msgspec import Struct
 
-from dkv._limits import NEVER_US
+from dkv._limits import MS, NEVER_US
 from dkv_actors.core.messages.address import Destination
 from dkv_actors.core.timing import Timing
 
@@ -134,3 +134,22 @@ class LeadershipTransfer:
     def abort(self) -> None:
         """Give up the transfer, so that the leader accepts proposals again."""
         self.target = ""
+
+
+class ClusterClock:
+    """Continues the cluster time of the last log entry, using the leader's monotonic clock."""
+
+    def __init__(self, cluster_time_ms: int, now_us: int, max_step_us: int) -> None:
+        self._time_ms = float(cluster_time_ms)
+        self._updated_us = now_us
+        self._max_step_us = max_step_us
+
+    def advance(self, now_us: int) -> int:
+        """Advance the clock, and return the cluster time in milliseconds.
+
+        One call adds at most `max_step_us`, so that a pause of the leader does not make it jump.
+        """
+        elapsed_us = min(now_us - self._updated_us, self._max_step_us)
+        self._updated_us = now_us
+        self._time_ms += max(elapsed_us, 0) / MS
+        return int(self._time_ms)

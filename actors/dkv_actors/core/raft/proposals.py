@@ -10,7 +10,7 @@ the followers and then to the leader's own disk, so that the writes run in paral
 """
 
 from dkv._errors import Code
-from dkv._limits import MAX_IMPLICIT_DELETE_BYTES, MS
+from dkv._limits import MS
 from dkv_actors.core.messages.address import GATEWAY, Peer
 from dkv_actors.core.messages.entries import EntryKind, create_entry
 from dkv_actors.core.messages.messages import (
@@ -24,9 +24,6 @@ from dkv_actors.core.messages.payloads import pack_batch
 from dkv_actors.core.raft.core import Raft
 from dkv_actors.core.raft.roles import Leader
 from dkv_actors.core.raft.settings import MAX_BACKLOG_BYTES
-
-# While leases exist, the cluster time is written to the log at least this often.
-CLOCK_CHECKPOINT_INTERVAL_MS = 1_000
 
 
 def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> None:
@@ -43,11 +40,11 @@ def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> No
         raft.counters.add("proposals_expired")
         code = Code.TIMEOUT
     if code is None:
-        code = _reserve_disk_space(raft, leader, msg.max_write_bytes)
+        code = reserve_disk_space(raft, leader, msg.max_write_bytes)
     if code is not None:
         raft.send(sender if is_forwarded else GATEWAY, Refused(batch=msg.batch, code=code))
-        # The batch may have contained lease renewals. Ask for a run of `propose_housekeeping`,
-        # which postpones expiry while renewals are rejected.
+        # The batch may have contained lease renewals. Maintenance postpones expiry while
+        # they are rejected.
         raft.request_maintenance()
         return
     payload = pack_batch(sender.name, sender.boot_id, msg.batch, msg.requests, raft.settings.quota)
@@ -94,7 +91,8 @@ def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code |
     return None
 
 
-def _reserve_disk_space(raft: Raft, leader: Leader, size: int) -> Code | None:
+def reserve_disk_space(raft: Raft, leader: Leader, size: int) -> Code | None:
+    """Reserve `size` bytes for the next entry, or return why it must not be appended."""
     return leader.disk_reservations.reserve(raft.log.last.index + 1, size, raft.disk)
 
 
@@ -125,35 +123,12 @@ def append_entry(raft: Raft, leader: Leader, kind: EntryKind, payload: bytes = b
 
 
 def propose_housekeeping(raft: Raft, leader: Leader) -> None:
-    """Append the entries for lease expiry and automatic compaction, if any are due."""
+    """Append the entry for automatic compaction, if one is due."""
     if raft.commit_index < leader.first_index:  # No entry of this term is committed yet.
         return
     if rejection_reason(raft, leader, needs_space=False) is not None:
-        # Renewals are being rejected, so leases must not expire now. Postpone expiry even if no
-        # lease is known, because a slow state machine may not have reported its leases yet. Only
-        # the expiry is postponed: the cluster time still advances.
-        leader.lease_timer.restart_grace_period(raft.now.us)
-        leader.clock.advance(raft.now.us)
         return
-    _propose_expiry(raft, leader)
     compaction = raft.state_machine.requested_compaction
     if leader.claim_compaction(compaction):  # True only once for each requested compaction.
         # No client waits for the result, so the batch has no proposing node, boot id or batch id.
         append_entry(raft, leader, EntryKind.COMMANDS, pack_batch("", 0, 0, compaction))
-
-
-def _propose_expiry(raft: Raft, leader: Leader) -> None:
-    """Append an EXPIRE entry if a lease or session is due; see `lease_timer`."""
-    expiry = raft.state_machine.next_expiry
-    if not expiry.cluster_time_ms:
-        return
-    time_ms = leader.clock.advance(raft.now.us)
-    if leader.lease_timer.is_due(expiry, time_ms, raft.now.us):
-        if _reserve_disk_space(raft, leader, MAX_IMPLICIT_DELETE_BYTES) is None:
-            append_entry(raft, leader, EntryKind.EXPIRE)
-            leader.lease_timer.await_entry(raft.log.last.index)
-    elif expiry.has_leases and time_ms - raft.cluster_time_ms >= CLOCK_CHECKPOINT_INTERVAL_MS:
-        # The next leader continues the cluster time from the last entry, which may be old in an
-        # idle cluster. An election would then set the clock back and so extend every lease. This
-        # empty entry records the current time.
-        append_entry(raft, leader, EntryKind.NOOP)

@@ -16,11 +16,11 @@ from dkv_actors.core.messages.messages import DiskPressure, RequestVote
 from dkv_actors.core.raft.configuration import Configuration
 from dkv_actors.core.raft.disk_reservations import DiskReservations
 from dkv_actors.core.raft.leader_state import (
+    ClusterClock,
     LeadershipTransfer,
     ReadIndexQueue,
     SendSchedule,
 )
-from dkv_actors.core.raft.lease_timer import ClusterClock, LeaseTimer
 from dkv_actors.core.raft.progress import Progress
 from dkv_actors.core.raft.quorum import majority, majority_value
 from dkv_actors.core.timing import Timing
@@ -170,7 +170,6 @@ class Leader(Role):
         clock: The cluster time.
         send_schedule: The fastest majority is sent new entries at once, and the other members get
             them later in batches. This decides when those batches are due.
-        lease_timer: Decides when to append an entry that expires clients' leases.
     """
 
     def __init__(
@@ -200,7 +199,6 @@ class Leader(Role):
         self.reads = ReadIndexQueue()
         self.transfer = LeadershipTransfer()
         self.clock = ClusterClock(cluster_time_ms, now_us, max_step_us=timing.election_us_min)
-        self.lease_timer = LeaseTimer(now_us, timing)
 
         self._quorum_active_until_us = 0
         self._heartbeats: deque[_SentHeartbeat] = deque(maxlen=HEARTBEAT_HISTORY_LENGTH)

@@ -9,7 +9,6 @@ from dkv_actors.core.messages.messages import (
     EntryTimes,
     Fetch,
     Fetched,
-    NextExpiry,
     ReadChunk,
     TransferEnded,
 )
@@ -28,7 +27,6 @@ class StateMachineTracker:
     Attributes:
         dispatched_index: The last entry that was sent to the state machine.
         durable_index: The last entry whose effects the state machine has written to disk.
-        next_expiry: When the next lease or client session expires.
         requested_compaction: Encoded requests to compact the key history, which the state machine
             asks the leader to propose.
     """
@@ -36,7 +34,6 @@ class StateMachineTracker:
     def __init__(self, applied_index: int) -> None:
         self.dispatched_index = applied_index
         self.durable_index = applied_index
-        self.next_expiry = NextExpiry(0)
         self.requested_compaction: tuple[bytes, ...] = ()
         self._entry_times: dict[int, EntryTimes] = {}
         # The first index of the outstanding read from the log actor, or 0 if there is none.
@@ -44,13 +41,10 @@ class StateMachineTracker:
         # The members for which the state machine is keeping a snapshot.
         self._snapshot_receivers: set[str] = set()
 
-    def observe(self, msg: Durable | NextExpiry) -> None:
-        """Record a report from the state machine, which replaces the previous one of its type."""
-        if isinstance(msg, NextExpiry):
-            self.next_expiry = msg
-        else:
-            self.durable_index = max(self.durable_index, msg.index)
-            self.requested_compaction = msg.compaction
+    def record_durable(self, msg: Durable) -> None:
+        """Record that the state machine has written the effects of further entries to disk."""
+        self.durable_index = max(self.durable_index, msg.index)
+        self.requested_compaction = msg.compaction
 
     def record_entry_times(self, index: int, times: EntryTimes) -> None:
         """Keep an entry's timestamps until it is dispatched, so that `dkvctl tail` can show them.

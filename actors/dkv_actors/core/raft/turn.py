@@ -1,7 +1,7 @@
 """What Raft does after it has handled a batch of messages: maintenance, then sending.
 
-Maintenance covers timeouts, heartbeats, lease expiry, automatic membership changes and log
-trimming. To keep reads and writes cheap, most turns skip it. Maintenance runs:
+Maintenance covers timeouts, heartbeats, automatic membership changes and log trimming. To keep
+reads and writes cheap, most turns skip it. Maintenance runs:
 
 - at the role's deadline and with periodic heartbeats, so no work waits longer than a heartbeat;
 - after `Raft.request_maintenance`, which every uncommon message triggers;
@@ -111,7 +111,7 @@ def _run_leader_timers(raft: Raft, leader: Leader) -> None:
 
 
 def _run_leader_maintenance(raft: Raft, leader: Leader) -> None:
-    proposals.propose_housekeeping(raft, leader)  # Lease expiry and automatic compaction.
+    proposals.propose_housekeeping(raft, leader)  # Automatic compaction.
     bootstrap.maybe_complete(raft, leader)
     membership.propose_automatic_change(raft, leader)
     if _is_no_longer_voter(raft):
