@@ -35,6 +35,7 @@ from dkv_actors.core.messages.messages import (
     AppendEntries,
     CertificatesLoaded,
     Chunk,
+    Durable,
     Envelope,
     FromPeer,
     LogLine,
@@ -194,6 +195,8 @@ class Consensus:
     def _dispatch(self, sender: Peer, msg: Message) -> None:
         if type(msg) not in NON_RAFT_MESSAGES:
             handlers.receive(self._raft, sender, msg)
+            if type(msg) is Durable:
+                self._policies.record_compaction(msg.compaction)
         elif isinstance(msg, Stop):
             self._begin_shutdown()
         else:

@@ -3,6 +3,7 @@
 They sit on top of Raft: they read its state and call its functions, and Raft knows none of them.
 """
 
+from dkv_actors.consensus.auto_compaction import AutoCompaction
 from dkv_actors.consensus.handover import Handover
 from dkv_actors.consensus.lease_expiry import LeaseExpiry
 from dkv_actors.core.messages.messages import NextExpiry
@@ -17,6 +18,7 @@ class _LeaderPolicies:
     def __init__(self, raft: Raft, leader: Leader) -> None:
         self.leader = leader
         self.lease_expiry = LeaseExpiry(raft, leader)
+        self.auto_compaction = AutoCompaction(raft, leader)
         self.handover = Handover(raft, leader)
 
 
@@ -31,10 +33,15 @@ class Policies:
         self._raft = raft
         self._leading: _LeaderPolicies | None = None
         self._next_expiry = NextExpiry(0)
+        self._requested_compaction: tuple[bytes, ...] = ()
 
     def record_next_expiry(self, msg: NextExpiry) -> None:
         """Remember when the next lease or session expires."""
         self._next_expiry = msg
+
+    def record_compaction(self, requests: tuple[bytes, ...]) -> None:
+        """Remember the packed requests that would compact the key history, if that is due."""
+        self._requested_compaction = requests
 
     def on_role_change(self, role: Role) -> None:
         """Discard the state of the previous role, and start afresh if this node now leads."""
@@ -55,3 +62,4 @@ class Policies:
             leading.lease_expiry.postpone()
             return
         leading.lease_expiry.propose(self._next_expiry)
+        leading.auto_compaction.propose(self._requested_compaction)

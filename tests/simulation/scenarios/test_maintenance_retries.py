@@ -58,8 +58,9 @@ def test_compaction_is_retried_after_disk_was_full(
     for node in world.nodes.values():
         node.disk.pressure = DiskPressure.CRITICAL
     assert world.put(leader, b"k", b"last").ok
-    assert not world.nodes[leader].raft.state_machine.requested_compaction
-    world.run_until(lambda: world.nodes[leader].raft.state_machine.requested_compaction != ())
+    policies = world.nodes[leader].actors.consensus._policies
+    assert not policies._requested_compaction
+    world.run_until(lambda: policies._requested_compaction != ())
     world.run(100 * MS)
     for node in world.nodes.values():
         node.disk.pressure = DiskPressure.NONE

@@ -239,7 +239,7 @@ def _handle_health_report(
 
 def _handle_durable(raft: Raft, _role: Role, _sender: Peer, msg: Durable) -> None:
     """Record how far the state machine's database is on disk."""
-    raft.state_machine.record_durable(msg)
+    raft.state_machine.record_durable(msg.index)
 
 
 # -- The dispatch table --------------------------------------------------------------------------

@@ -120,15 +120,3 @@ def append_entry(raft: Raft, leader: Leader, kind: EntryKind, payload: bytes = b
         # Track the replication progress of exactly the new configuration's members.
         raft.sync_progress(leader)
     leader.record_append(entry.index, raft.now.us)
-
-
-def propose_housekeeping(raft: Raft, leader: Leader) -> None:
-    """Append the entry for automatic compaction, if one is due."""
-    if raft.commit_index < leader.first_index:  # No entry of this term is committed yet.
-        return
-    if rejection_reason(raft, leader, needs_space=False) is not None:
-        return
-    compaction = raft.state_machine.requested_compaction
-    if leader.claim_compaction(compaction):  # True only once for each requested compaction.
-        # No client waits for the result, so the batch has no proposing node, boot id or batch id.
-        append_entry(raft, leader, EntryKind.COMMANDS, pack_batch("", 0, 0, compaction))

@@ -203,7 +203,6 @@ class Leader(Role):
         self._quorum_active_until_us = 0
         self._heartbeats: deque[_SentHeartbeat] = deque(maxlen=HEARTBEAT_HISTORY_LENGTH)
         self._uncommitted: deque[_UncommittedEntry] = deque()
-        self._last_compaction: tuple[bytes, ...] = ()
 
     # -- Members ---------------------------------------------------------------------------------
     def track_members(self, config: Configuration, progress: dict[str, Progress]) -> None:
@@ -297,12 +296,3 @@ class Leader(Role):
         if index >= self.send_schedule.race_index:
             for progress in self.followers:
                 progress.update_write_priority(index)
-
-    def claim_compaction(self, requests: tuple[bytes, ...]) -> bool:
-        """Return True once for each new automatic compaction that the state machine requests.
-
-        `requests` holds the encoded commands that would compact the key history, if any are due.
-        """
-        is_new = requests != self._last_compaction
-        self._last_compaction = requests
-        return is_new and bool(requests)

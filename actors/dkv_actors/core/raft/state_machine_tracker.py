@@ -5,7 +5,6 @@ from dkv_actors.core.messages.address import LOG, STATE_MACHINE, Outbox
 from dkv_actors.core.messages.entries import WINDOW_BYTES, Entry
 from dkv_actors.core.messages.messages import (
     Apply,
-    Durable,
     EntryTimes,
     Fetch,
     Fetched,
@@ -27,24 +26,20 @@ class StateMachineTracker:
     Attributes:
         dispatched_index: The last entry that was sent to the state machine.
         durable_index: The last entry whose effects the state machine has written to disk.
-        requested_compaction: Encoded requests to compact the key history, which the state machine
-            asks the leader to propose.
     """
 
     def __init__(self, applied_index: int) -> None:
         self.dispatched_index = applied_index
         self.durable_index = applied_index
-        self.requested_compaction: tuple[bytes, ...] = ()
         self._entry_times: dict[int, EntryTimes] = {}
         # The first index of the outstanding read from the log actor, or 0 if there is none.
         self._fetch_index = 0
         # The members for which the state machine is keeping a snapshot.
         self._snapshot_receivers: set[str] = set()
 
-    def record_durable(self, msg: Durable) -> None:
-        """Record that the state machine has written the effects of further entries to disk."""
-        self.durable_index = max(self.durable_index, msg.index)
-        self.requested_compaction = msg.compaction
+    def record_durable(self, index: int) -> None:
+        """Record that the effects of the entries through `index` are on disk."""
+        self.durable_index = max(self.durable_index, index)
 
     def record_entry_times(self, index: int, times: EntryTimes) -> None:
         """Keep an entry's timestamps until it is dispatched, so that `dkvctl tail` can show them.

@@ -19,7 +19,6 @@ from dkv_actors.core.raft import (
     election,
     log_retention,
     membership,
-    proposals,
     replication,
     snapshots,
     transfer,
@@ -111,7 +110,6 @@ def _run_leader_timers(raft: Raft, leader: Leader) -> None:
 
 
 def _run_leader_maintenance(raft: Raft, leader: Leader) -> None:
-    proposals.propose_housekeeping(raft, leader)  # Automatic compaction.
     bootstrap.maybe_complete(raft, leader)
     membership.propose_automatic_change(raft, leader)
     if _is_no_longer_voter(raft):
