@@ -65,6 +65,7 @@ NON_RAFT_MESSAGES = frozenset(
         AdminCall,
         AdminResponse,
         NextExpiry,
+        Propose,
         StateHashed,
         WatchHint,
         PeerDisconnected,
@@ -91,6 +92,8 @@ class Consensus:
         certificates: tuple[MemberCertificate, ...],
         checks: CertificateChecks,
         join_config: Configuration | None = None,
+        *,
+        quota_bytes: int,
     ) -> None:
         """Create the actor. Raft starts with the first call to `handle`.
 
@@ -101,6 +104,7 @@ class Consensus:
             certificates: The node certificates in this node's files, current ones first.
             checks: Reads the members' certificates.
             join_config: The configuration that the leader returned when this node joined, if any.
+            quota_bytes: The storage quota that applies while this node leads, or 0 for none.
         """
         self.deadline = 0
         self.counters = raft.counters
@@ -122,7 +126,7 @@ class Consensus:
         # Decides how much of the log this node must apply before its permissions are up to date.
         self._catch_up = CatchUp(raft)
         self._watch_hints = WatchHints(raft)
-        self._policies = Policies(raft)
+        self._policies = Policies(raft, quota_bytes)
 
         self._is_started = False
         # During shutdown, leadership may be transferred until this time. Otherwise 0.
@@ -197,6 +201,8 @@ class Consensus:
             handlers.receive(self._raft, sender, msg)
             if type(msg) is Durable:
                 self._policies.record_compaction(msg.compaction)
+        elif isinstance(msg, Propose):
+            self._policies.handle_propose(sender, msg)
         elif isinstance(msg, Stop):
             self._begin_shutdown()
         else:

@@ -3,11 +3,15 @@
 They sit on top of Raft: they read its state and call its functions, and Raft knows none of them.
 """
 
+from dkv._errors import Code
 from dkv_actors.consensus.auto_compaction import AutoCompaction
 from dkv_actors.consensus.handover import Handover
 from dkv_actors.consensus.lease_expiry import LeaseExpiry
-from dkv_actors.core.messages.messages import NextExpiry
-from dkv_actors.core.raft import proposals
+from dkv_actors.core.messages.address import Peer
+from dkv_actors.core.messages.entries import EntryKind
+from dkv_actors.core.messages.messages import NextExpiry, Propose
+from dkv_actors.core.messages.payloads import pack_batch
+from dkv_actors.core.raft import forwarding, proposals
 from dkv_actors.core.raft.core import Raft
 from dkv_actors.core.raft.roles import Leader, Role
 
@@ -27,10 +31,16 @@ class Policies:
 
     A follower also remembers what its state machine has asked for. The state machine does not ask
     again when this node is elected, or when an entry is lost with its leader.
+
+    Args:
+        raft: This node.
+        quota_bytes: The storage quota, or 0 for none. The leader records its own in each batch, so
+            that all replicas enforce the same.
     """
 
-    def __init__(self, raft: Raft) -> None:
+    def __init__(self, raft: Raft, quota_bytes: int) -> None:
         self._raft = raft
+        self._quota_bytes = quota_bytes
         self._leading: _LeaderPolicies | None = None
         self._next_expiry = NextExpiry(0)
         self._requested_compaction: tuple[bytes, ...] = ()
@@ -46,6 +56,35 @@ class Policies:
     def on_role_change(self, role: Role) -> None:
         """Discard the state of the previous role, and start afresh if this node now leads."""
         self._leading = _LeaderPolicies(self._raft, role) if isinstance(role, Leader) else None
+
+    def handle_propose(self, sender: Peer, msg: Propose) -> None:
+        """Append a batch of client requests as one entry, reject it, or forward it to the leader.
+
+        Args:
+            sender: An authenticated member, or this node if the batch is from its own gateway.
+            msg: The batch.
+        """
+        raft = self._raft
+        leading = self._leading
+        if leading is None:
+            forwarding.forward_proposal(raft, raft.role, sender, msg)
+            return
+        code = proposals.rejection_reason(raft, leading.leader, needs_space=msg.needs_space)
+        if proposals.has_timed_out(raft, leading.leader, sender, msg):
+            code = Code.TIMEOUT
+        if code is None:
+            code = proposals.reserve_disk_space(raft, leading.leader, msg.max_write_bytes)
+        if code is not None:
+            proposals.reject(raft, sender, msg.batch, code)
+            # The batch may have contained lease renewals, so let `run_maintenance` postpone expiry.
+            raft.request_maintenance()
+            return
+        payload = pack_batch(
+            sender.name, sender.boot_id, msg.batch, msg.requests, self._quota_bytes
+        )
+        proposals.append_proposal(
+            raft, leading.leader, sender, msg.batch, EntryKind.COMMANDS, payload
+        )
 
     def run_maintenance(self, *, is_heartbeat: bool) -> None:
         """Do the leader's periodic work. `is_heartbeat` means that its heartbeat timer expired."""

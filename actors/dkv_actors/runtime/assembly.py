@@ -156,7 +156,7 @@ def _assemble(
     directory = str(settings.data_dir)
     identity = ClusterIdentity(recovered.seed, cluster_id, hard_state.genesis_checksum, directory)
     # `recovered.start` is the persisted state from which Raft resumes.
-    raft = Raft(recovered.start, boot_id, settings.raft._replace(quota=settings.policy.quota), rng)
+    raft = Raft(recovered.start, boot_id, settings.raft, rng)
     consensus = Consensus(
         raft,
         identity,
@@ -164,6 +164,7 @@ def _assemble(
         spec.certificates.nodes,
         spec.certificate_checks,
         spec.join_config,
+        quota_bytes=settings.policy.quota,
     )
     log = Log(
         log_store,

@@ -30,7 +30,7 @@ PROGRESS = (
         "appended_proposal_reported_lost",
         "A follower repeats a proposal that the leader has appended.",
         _run(workloads.largest_write, _SLOW._replace(via_follower=True, round_trip_us=150 * MS)),
-        (Edit(proposals, "handle_propose", "sender.boot_id, msg.batch)", "0, msg.batch)"),),
+        (Edit(proposals, "append_proposal", "sender.boot_id, batch)", "0, batch)"),),
     ),
     Mutant(
         "lost_proposal_not_noticed",

@@ -22,7 +22,7 @@ from dkv_actors.core.messages.messages import (
     ReplicatedEntry,
     VoteResponse,
 )
-from dkv_actors.core.raft import handlers, turn
+from dkv_actors.core.raft import handlers, proposals, turn
 from dkv_actors.core.raft.configuration import Configuration, MemberRecord, initial_configuration
 from dkv_actors.core.raft.core import Raft, RecoveredState
 from dkv_actors.core.raft.log_writer import WriteRequest
@@ -125,6 +125,13 @@ class RaftHarness:
         """Handle these messages in one turn, and return the outbox."""
         for msg in messages:
             handlers.receive(self.raft, peer, msg)
+        return self.finish_turn()
+
+    def propose(self, peer: Peer, batch: int = 1) -> list[tuple[Any, Any]]:
+        """Append a proposal from `peer` to this leader's log, and return the outbox."""
+        leader = self.raft.role
+        assert isinstance(leader, Leader)
+        proposals.append_proposal(self.raft, leader, peer, batch, EntryKind.COMMANDS, b"command")
         return self.finish_turn()
 
     def finish_turn(self) -> list[tuple[Any, Any]]:

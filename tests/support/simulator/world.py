@@ -455,6 +455,7 @@ class World(AdminMixin, Network):
                     spec.certificates.nodes,
                     spec.certificate_checks,
                     config,
+                    quota_bytes=spec.settings.policy.quota,
                 )
                 node.spec = spec
                 node.actors = node.actors._replace(consensus=consensus)

@@ -156,6 +156,7 @@ class ConsensusHarness:
             peer_list,
             tuple(map(fake_member_certificate, SEED.names)),
             CertificateChecks(),
+            quota_bytes=0,
         )
         self.counters = self.actor.counters
         self.handle([])

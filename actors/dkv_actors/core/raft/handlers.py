@@ -31,7 +31,6 @@ from dkv_actors.core.messages.messages import (
     PreVote,
     PreVoteResponse,
     ProposalsLost,
-    Propose,
     ReadIndex,
     ReadIndexResponse,
     Refused,
@@ -86,7 +85,6 @@ _MESSAGES_WITH_ACKS = frozenset(get_args(_MessageWithAcks))
 # over timers, membership and log compaction.
 _FAST_PATH_TYPES = frozenset(
     {
-        Propose,
         AppendEntries,
         AppendAccepted,
         Persisted,
@@ -272,8 +270,7 @@ _ROUTES: dict[type[Message], _Route] = {
     AppendAccepted: _Route(Leader, commit.handle_append_accepted),
     AppendRejected: _Route(Leader, replication.handle_append_rejected),
     HeartbeatResponse: _Route(Leader, replication.handle_heartbeat_response),
-    # Client requests
-    Propose: _Route(Leader, proposals.handle_propose, forwarding.forward_proposal),
+    # Client requests. The caller handles Propose, because Raft takes only finished payloads.
     FindProposals: _Route(
         Leader, proposals.handle_find_proposals, forwarding.forward_find_proposals
     ),

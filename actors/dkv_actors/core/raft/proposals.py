@@ -20,39 +20,44 @@ from dkv_actors.core.messages.messages import (
     Propose,
     Refused,
 )
-from dkv_actors.core.messages.payloads import pack_batch
 from dkv_actors.core.raft.core import Raft
 from dkv_actors.core.raft.roles import Leader
 from dkv_actors.core.raft.settings import MAX_BACKLOG_BYTES
 
 
-def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> None:
-    """Append a batch of client requests as one entry, or reject the batch.
+def append_proposal(
+    raft: Raft, leader: Leader, sender: Peer, batch: int, kind: EntryKind, payload: bytes
+) -> None:
+    """Append the entry for a node's proposal.
 
     Success needs no response: the proposing node responds to its clients when it applies the entry.
+
+    Args:
+        raft: This node.
+        leader: This node's leader state.
+        sender: The proposing node, which may be `raft.me`.
+        batch: The sender's number for the proposal.
+        kind: The kind of entry.
+        payload: The encoded content, which Raft does not interpret.
     """
-    is_forwarded = sender != raft.me
-    code = rejection_reason(raft, leader, needs_space=msg.needs_space)
-    # A forwarded proposal may have timed out while it waited in a queue. `msg.round` identifies the
-    # last heartbeat that the sender had seen. The leader knows when it sent the following
-    # heartbeat, and the proposal is about that old.
-    if is_forwarded and leader.request_age_us(raft.now.us, msg.round) > msg.ttl_ms * MS:
-        raft.counters.add("proposals_expired")
-        code = Code.TIMEOUT
-    if code is None:
-        code = reserve_disk_space(raft, leader, msg.max_write_bytes)
-    if code is not None:
-        raft.send(sender if is_forwarded else GATEWAY, Refused(batch=msg.batch, code=code))
-        # The batch may have contained lease renewals. Maintenance postpones expiry while
-        # they are rejected.
-        raft.request_maintenance()
-        return
-    payload = pack_batch(sender.name, sender.boot_id, msg.batch, msg.requests, raft.settings.quota)
-    append_entry(raft, leader, EntryKind.COMMANDS, payload)
-    if is_forwarded:
+    append_entry(raft, leader, kind, payload)
+    if sender != raft.me:
         leader.record_forwarded_request(sender, raft.log.last.index, raft.now.us)
         if progress := leader.find_progress(sender):
-            progress.record_proposal(sender.boot_id, msg.batch)
+            progress.record_proposal(sender.boot_id, batch)
+
+
+def reject(raft: Raft, sender: Peer, batch: int, code: Code) -> None:
+    """Tell the proposing node that its batch was not appended, and why."""
+    raft.send(GATEWAY if sender == raft.me else sender, Refused(batch=batch, code=code))
+
+
+def has_timed_out(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> bool:
+    """Return whether a forwarded proposal has waited in a queue for too long, and count it."""
+    if sender == raft.me or leader.request_age_us(raft.now.us, msg.round) <= msg.ttl_ms * MS:
+        return False
+    raft.counters.add("proposals_expired")
+    return True
 
 
 def handle_find_proposals(raft: Raft, leader: Leader, sender: Peer, msg: FindProposals) -> None:

@@ -43,7 +43,6 @@ class RaftSettings(NamedTuple):
             downgrade possible.
         bootstraps_alone: Whether this node would bootstrap a single-node cluster if it started
             with an empty data directory.
-        quota: The storage quota in bytes that this node records in its entries, or 0 for none.
     """
 
     timing: Timing = Timing()
@@ -52,7 +51,6 @@ class RaftSettings(NamedTuple):
     max_append_bytes: int = MAX_APPEND_BYTES
     max_feature_level: int | None = None
     bootstraps_alone: bool = False
-    quota: int = 0
 
     @property
     def advertised_release(self) -> Release:

@@ -42,7 +42,7 @@ from dkv_actors.core.messages.messages import (
     RequestVote,
     VoteResponse,
 )
-from dkv_actors.core.raft import handlers
+from dkv_actors.core.raft import forwarding, handlers
 from dkv_actors.core.raft.configuration import pack_change
 from dkv_actors.core.raft.handlers import MAX_TERM
 from dkv_actors.core.raft.progress import MAX_INFLIGHT_MESSAGES
@@ -508,9 +508,9 @@ def test_leader_with_stalled_disk_steps_down() -> None:
 
 def test_proposal_is_rejected_without_leader() -> None:
     harness = RaftHarness(1)
-    outbox = harness.receive(
-        N1, Propose(batch=4, ttl_ms=1_000, round=0, needs_space=True, requests=(b"x",))
-    )
+    msg = Propose(batch=4, ttl_ms=1_000, round=0, needs_space=True, requests=(b"x",))
+    forwarding.forward_proposal(harness.raft, harness.raft.role, N1, msg)
+    outbox = harness.finish_turn()
     assert sent_to(Local.GATEWAY, outbox) == [Refused(batch=4, code=Code.NO_LEADER)]
 
 
@@ -539,16 +539,7 @@ def acknowledge_last(harness: RaftHarness, *peers: Peer) -> list[tuple[Any, Any]
 
 def test_forwarding_follower_is_notified_of_commit_before_others() -> None:
     harness = create_leader()
-    harness.receive(
-        N3,
-        Propose(
-            batch=1,
-            ttl_ms=1_000,
-            round=harness.raft.role.round,
-            needs_space=True,
-            requests=(b"command",),
-        ),
-    )
+    harness.propose(N3)
     outbox = acknowledge_last(harness, N1, N2)
     commit = Commit(harness.raft.term, harness.raft.commit_index)
     assert harness.raft.commit_index == harness.raft.log.last.index
@@ -561,9 +552,7 @@ def test_forwarding_follower_is_notified_of_commit_before_others() -> None:
 
 def test_commit_of_local_proposal_is_not_announced_immediately() -> None:
     harness = create_leader()
-    harness.receive(
-        N1, Propose(batch=1, ttl_ms=1_000, round=0, needs_space=True, requests=(b"command",))
-    )
+    harness.propose(N1)
     outbox = acknowledge_last(harness, N1, N2)
     assert harness.raft.commit_index == harness.raft.log.last.index
     assert (sent_to(N2, outbox), sent_to(N3, outbox)) == ([], [])
@@ -574,12 +563,7 @@ def test_commit_is_announced_if_queued_append_has_older_commit_index() -> None:
     harness = create_leader()
     raft = harness.raft
     leader = harness.raft.role
-    harness.receive(
-        N3,
-        Propose(
-            batch=1, ttl_ms=1_000, round=leader.round, needs_space=True, requests=(b"command",)
-        ),
-    )
+    harness.propose(N3)
     entry = raft.log.get(raft.log.last.index)
     leader.progress["n3"].probe_from(entry.index)
     # The leader is waiting for the log actor to read this entry from disk for n3.
@@ -643,9 +627,7 @@ def test_follower_behind_trimmed_log_gets_snapshot_even_if_entries_are_cached() 
     last = harness.raft.log.last
     harness.receive(N3, AppendAccepted(harness.raft.term, last.index, last.checksum))
     for batch in range(MAX_INFLIGHT_MESSAGES + 4):
-        harness.receive(
-            N1, Propose(batch, ttl_ms=1_000, round=0, needs_space=True, requests=(b"x",))
-        )
+        harness.propose(N1, batch)
     last = harness.raft.log.last
     harness.raft.now = Instant(harness.raft.now.us + 500 * MS, wall_ms=0)
     outbox = harness.receive(N1, BaseAdvanced(last))

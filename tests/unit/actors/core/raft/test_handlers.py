@@ -21,7 +21,6 @@ from dkv_actors.core.messages.messages import (
     Hello,
     Installed,
     Persisted,
-    Propose,
     ReadIndex,
     Removed,
     StallChanged,
@@ -32,7 +31,6 @@ from dkv_actors.core.raft.handlers import HANDLERS, MESSAGES_WITH_TERM, ROLES
 CONSENSUS_ACTOR_MESSAGES = {FromPeer, *NON_RAFT_MESSAGES}
 PEER_FILTER_MESSAGES = {Hello, ClusterMismatched, DiskReplaced, Removed}
 LOCAL_RAFT_MESSAGES = {
-    Propose,
     ReadIndex,
     Persisted,
     Fetched,
