@@ -55,7 +55,13 @@ from dkv_actors.core.messages.messages import (
 )
 from dkv_actors.core.raft import handlers, transfer, turn
 from dkv_actors.core.raft.configuration import Configuration, MemberRecord
-from dkv_actors.core.raft.core import ConfigChangeEvent, HeartbeatEvent, Raft, RoleChangeEvent
+from dkv_actors.core.raft.core import (
+    ConfigChangeEvent,
+    DiskPressureEvent,
+    HeartbeatEvent,
+    Raft,
+    RoleChangeEvent,
+)
 from dkv_actors.core.raft.log_writer import WriteRequest
 from dkv_actors.core.raft.roles import Leader
 
@@ -245,6 +251,9 @@ class Consensus:
                         # its own log is current, it no longer needs their introductions.
                         self._address_book.clear_introductions()
                     self._hash_checker.on_heartbeat()
+                    self._policies.review_members()
+                case DiskPressureEvent():
+                    self._policies.review_members()
                 case ConfigChangeEvent():
                     self._address_book.apply_config_change(event.old_config, event.new_config)
                 case RoleChangeEvent():

@@ -7,6 +7,7 @@ performs the expiry.
 """
 
 from dkv._limits import MAX_IMPLICIT_DELETE_BYTES
+from dkv_actors.consensus.write_admission import WriteAdmission
 from dkv_actors.core.limits import EXPIRY_GRACE_US
 from dkv_actors.core.messages.entries import EntryKind
 from dkv_actors.core.messages.messages import NextExpiry
@@ -25,9 +26,10 @@ class LeaseExpiry:
     Nothing expires for a grace period afterwards.
     """
 
-    def __init__(self, raft: Raft, leader: Leader) -> None:
+    def __init__(self, raft: Raft, leader: Leader, admission: WriteAdmission) -> None:
         self._raft = raft
         self._leader = leader
+        self._admission = admission
         # A renewal may have to wait for the largest entry, which takes up to an election timeout.
         self._grace_us = max(EXPIRY_GRACE_US, raft.timing.election_us_max)
         self._grace_until_us = raft.now.us + self._grace_us
@@ -46,7 +48,7 @@ class LeaseExpiry:
         raft = self._raft
         time_ms = self._leader.clock.advance(raft.now.us)
         if self._is_due(expiry, time_ms):
-            if proposals.reserve_disk_space(raft, self._leader, MAX_IMPLICIT_DELETE_BYTES) is None:
+            if self._admission.reserve(MAX_IMPLICIT_DELETE_BYTES) is None:
                 proposals.append_entry(raft, self._leader, EntryKind.EXPIRE)
                 self._last_expire_index = raft.log.last.index
         elif expiry.has_leases and time_ms - raft.cluster_time_ms >= CLOCK_CHECKPOINT_INTERVAL_MS:

@@ -7,6 +7,7 @@ from dkv._errors import Code
 from dkv_actors.consensus.auto_compaction import AutoCompaction
 from dkv_actors.consensus.handover import Handover
 from dkv_actors.consensus.lease_expiry import LeaseExpiry
+from dkv_actors.consensus.write_admission import WriteAdmission
 from dkv_actors.core.messages.address import Peer
 from dkv_actors.core.messages.entries import EntryKind
 from dkv_actors.core.messages.messages import NextExpiry, Propose
@@ -21,7 +22,8 @@ class _LeaderPolicies:
 
     def __init__(self, raft: Raft, leader: Leader) -> None:
         self.leader = leader
-        self.lease_expiry = LeaseExpiry(raft, leader)
+        self.admission = WriteAdmission(raft, leader)
+        self.lease_expiry = LeaseExpiry(raft, leader, self.admission)
         self.auto_compaction = AutoCompaction(raft, leader)
         self.handover = Handover(raft, leader)
 
@@ -57,6 +59,11 @@ class Policies:
         """Discard the state of the previous role, and start afresh if this node now leads."""
         self._leading = _LeaderPolicies(self._raft, role) if isinstance(role, Leader) else None
 
+    def review_members(self) -> None:
+        """Let a leader reconsider whether its quorum has disk space."""
+        if self._leading is not None:
+            self._leading.admission.update_quorum_disk_pressure()
+
     def handle_propose(self, sender: Peer, msg: Propose) -> None:
         """Append a batch of client requests as one entry, reject it, or forward it to the leader.
 
@@ -69,11 +76,11 @@ class Policies:
         if leading is None:
             forwarding.forward_proposal(raft, raft.role, sender, msg)
             return
-        code = proposals.rejection_reason(raft, leading.leader, needs_space=msg.needs_space)
+        code = leading.admission.rejection_reason(needs_space=msg.needs_space)
         if proposals.has_timed_out(raft, leading.leader, sender, msg):
             code = Code.TIMEOUT
         if code is None:
-            code = proposals.reserve_disk_space(raft, leading.leader, msg.max_write_bytes)
+            code = leading.admission.reserve(msg.max_write_bytes)
         if code is not None:
             proposals.reject(raft, sender, msg.batch, code)
             # The batch may have contained lease renewals, so let `run_maintenance` postpone expiry.
@@ -95,7 +102,7 @@ class Policies:
             leading.handover.check()
         if self._raft.commit_index < leading.leader.first_index:
             return  # No entry of this term is committed yet.
-        if proposals.rejection_reason(self._raft, leading.leader, needs_space=False) is not None:
+        if leading.admission.rejection_reason(needs_space=False) is not None:
             # Renewals are being rejected, so leases must not expire now. Postpone expiry even if no
             # lease is known, because a slow state machine may not have reported its leases yet.
             leading.lease_expiry.postpone()

@@ -5,8 +5,9 @@ from collections.abc import Callable
 from dkv._limits import MS
 from dkv.client._engine.node_selector import NodeSelector
 from dkv.client._engine.retries import RetryEngine
+from dkv_actors.consensus.write_admission import WriteAdmission
 from dkv_actors.core.kv import retention
-from dkv_actors.core.raft import log_retention, member_health, proposals
+from dkv_actors.core.raft import log_retention, proposals
 from dkv_actors.core.raft.progress import ReportedStatus
 from dkv_actors.gateway.progress_notices import ProgressNotices
 from dkv_actors.gateway.replies import ReplySender
@@ -117,7 +118,7 @@ PROGRESS = (
         _run(workloads.low_disk, _SLOW),
         (
             Edit(
-                member_health,
+                WriteAdmission,
                 "update_quorum_disk_pressure",
                 "is_silent, not is_working",
                 "False, False",

@@ -1,7 +1,8 @@
 """Mutants that break the limits on disk space and memory, or the handling of overload."""
 
+from dkv_actors.consensus.write_admission import WriteAdmission
 from dkv_actors.core.client_limiter import ClientLimiter
-from dkv_actors.core.raft import log_retention, proposals, turn
+from dkv_actors.core.raft import log_retention, turn
 from dkv_actors.core.raft.state_machine_tracker import StateMachineTracker
 from dkv_actors.gateway.intake import Intake
 from tests.simulation.mutants import Edit, Mutant
@@ -58,7 +59,7 @@ SPACE = (
         test_overload.slow_leader_refuses_puts,
         (
             Edit(
-                proposals,
+                WriteAdmission,
                 "rejection_reason",
                 # The backlog should extend to the last index of the Raft log.
                 "raft.log.last.index",
@@ -84,6 +85,6 @@ SPACE = (
         "An overloaded leader rejects lease renewals at the same threshold as puts.",
         test_overload.slow_leader_refuses_puts,
         # Renewals need no disk space, so they are normally accepted up to twice the backlog limit.
-        (Edit(proposals, "rejection_reason", "(1 if needs_space else 2)", "1"),),
+        (Edit(WriteAdmission, "rejection_reason", "(1 if needs_space else 2)", "1"),),
     ),
 )

@@ -6,9 +6,9 @@ from dkv._errors import Code
 from dkv._limits import MAX_IMPLICIT_DELETE_BYTES, MIB, MS, SECOND
 from dkv._protocol.ops import explicit_arguments
 from dkv._protocol.schema import RawOp
+from dkv_actors.consensus.disk_reservations import DiskReservations
 from dkv_actors.core.limits import SPACE_AMPLIFICATION
 from dkv_actors.core.messages.messages import DiskSpaceChanged
-from dkv_actors.core.raft.disk_reservations import DiskReservations
 from tests.support.protocol.requests import execute_op, pick_follower, txn
 from tests.support.simulator.world import World
 

@@ -118,7 +118,11 @@ class RoleChangeEvent(NamedTuple):
     role: Role
 
 
-Event = ConfigChangeEvent | HeartbeatEvent | RoleChangeEvent
+class DiskPressureEvent(NamedTuple):
+    """A member has reported a different disk pressure to this leader."""
+
+
+Event = ConfigChangeEvent | HeartbeatEvent | RoleChangeEvent | DiskPressureEvent
 
 
 class Raft:
@@ -265,6 +269,11 @@ class Raft:
     def disk_pressure(self) -> DiskPressure:
         """How full this node's disk is."""
         return self.disk.disk_pressure
+
+    @property
+    def is_disk_full(self) -> bool:
+        """Whether this node must refuse entries and snapshots, because it could not store them."""
+        return self.disk.disk_pressure >= DiskPressure.CRITICAL
 
     def report_leader_contact(self, commit_index: int, silence_ms: int = 0) -> None:
         """Tell the gateway of a heartbeat, from which it judges how stale this node is.

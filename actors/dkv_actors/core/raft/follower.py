@@ -19,7 +19,6 @@ from dkv_actors.core.messages.messages import (
     AppendEntries,
     AppendRejected,
     Commit,
-    DiskPressure,
     Heartbeat,
     HeartbeatResponse,
     ReplicatedEntry,
@@ -43,7 +42,7 @@ def handle_append_entries(raft: Raft, follower: Follower, sender: Peer, msg: App
 
     # If the disk or the log is full, drop the entries. The leader learns of that from the next
     # heartbeat response, and sends them again once there is room.
-    if msg.entries and raft.disk_pressure >= DiskPressure.CRITICAL:
+    if msg.entries and raft.is_disk_full:
         raft.counters.add("appends_rejected_disk_critical")
         return
     if msg.entries and log_retention.is_full(raft):

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from dkv._errors import Code
 from dkv_actors.core.messages.address import GATEWAY, Peer
 from dkv_actors.core.messages.messages import (
-    DiskPressure,
     FindProposals,
     ProposalsLost,
     Propose,
@@ -25,7 +24,7 @@ def forward_proposal(raft: Raft, role: Role, sender: Peer, msg: Propose) -> None
     """Forward a batch of writes to the leader, or reject it without any effect."""
     if sender != raft.me or role.leader is None:
         _reject(raft, sender, msg.batch)
-    elif raft.disk_pressure >= DiskPressure.CRITICAL:
+    elif raft.is_disk_full:
         # This node could not store the entry, so it would never learn the result.
         raft.send(GATEWAY, Refused(batch=msg.batch, code=Code.DISK_LOW))
     else:
@@ -70,7 +69,7 @@ def handle_read_index_response(
     raft: Raft, _role: Role, _sender: Peer, msg: ReadIndexResponse
 ) -> None:
     """Relay the read index to the gateway, unless a full disk keeps this node from reaching it."""
-    if raft.disk_pressure >= DiskPressure.CRITICAL and msg.index > raft.log.last.index:
+    if raft.is_disk_full and msg.index > raft.log.last.index:
         raft.send(GATEWAY, Refused(batch=msg.batch, code=Code.DISK_LOW))
     else:
         raft.send(GATEWAY, msg)

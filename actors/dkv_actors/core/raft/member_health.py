@@ -7,7 +7,6 @@ progress (`stalled` names it), or its disk may be nearly full (`disk_pressure`).
 """
 
 from dkv_actors.core.health import REPLICATION, MemberHealth
-from dkv_actors.core.messages.messages import DiskPressure
 from dkv_actors.core.raft.core import Raft
 from dkv_actors.core.raft.progress import Progress
 from dkv_actors.core.raft.roles import Leader
@@ -37,25 +36,6 @@ def get_health(raft: Raft, leader: Leader, name: str) -> MemberHealth:
         needs_snapshot=progress.installing,
         lag_entries=max(raft.commit_index - progress.match_index, 0),
     )
-
-
-def update_quorum_disk_pressure(raft: Raft, leader: Leader) -> None:
-    """Find the highest disk pressure among the followers that the next commit would rely on.
-
-    With three voters one follower is enough, so a full disk on the other does not stop writes. But
-    free space is of no use on a member that is down or cannot store entries for another reason.
-    """
-
-    def rank(voter: Progress) -> tuple[bool, bool, int]:
-        # Do not wait as long as `is_alive` does, because a low disk fills up meanwhile.
-        is_silent = raft.now.us - voter.last_contact_us >= raft.timing.election_us_min
-        is_working = get_health(raft, leader, voter.name)._replace(disk_pressure=0).can_persist
-        return is_silent, not is_working, voter.status.disk_pressure
-
-    followers = [voter for voter in leader.voters if voter.name != raft.name]
-    needed = sorted(followers, key=rank)[: leader.follower_acks_needed]
-    pressures = [voter.status.disk_pressure for voter in needed]
-    leader.record_quorum_disk_pressure(max(pressures, default=DiskPressure.NONE))
 
 
 def track_replication(raft: Raft, progress: Progress) -> None:

@@ -1,7 +1,8 @@
 """How the leader turns proposals into log entries.
 
-A proposal is a batch of client requests from a node's gateway. The leader stamps each entry with
-the cluster time, which it continues from the last entry in the log.
+A proposal is a batch of client requests from a node's gateway. The caller decides whether to accept
+it, and encodes it as an opaque payload. The leader stamps each entry with the cluster time, which
+it continues from the last entry in the log.
 
 This module only appends entries to `raft.log`, the in-memory end of the log. Once all the messages
 that arrived together have been handled, `dkv_actors.core.raft.turn.finish` sends the new entries to
@@ -14,7 +15,6 @@ from dkv._limits import MS
 from dkv_actors.core.messages.address import GATEWAY, Peer
 from dkv_actors.core.messages.entries import EntryKind, create_entry
 from dkv_actors.core.messages.messages import (
-    DiskPressure,
     FindProposals,
     ProposalsLost,
     Propose,
@@ -22,7 +22,6 @@ from dkv_actors.core.messages.messages import (
 )
 from dkv_actors.core.raft.core import Raft
 from dkv_actors.core.raft.roles import Leader
-from dkv_actors.core.raft.settings import MAX_BACKLOG_BYTES
 
 
 def append_proposal(
@@ -72,33 +71,13 @@ def handle_find_proposals(raft: Raft, leader: Leader, sender: Peer, msg: FindPro
         raft.send(sender, ProposalsLost(batches))
 
 
-def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code | None:
-    """Return the error code with which a proposal would be rejected now, or None.
-
-    `needs_space` is False for requests that store no values, such as deletions and lease
-    renewals. These are still accepted when disk space is low. They are also allowed twice the usual
-    backlog, which is the size of the entries that the state machine has not durably applied yet.
-    """
+def rejection_reason(raft: Raft, leader: Leader) -> Code | None:
+    """Return why this leader can accept no proposal now, or None if it can."""
     if not raft.is_bootstrapped:
         return Code.BOOTSTRAPPING
     if leader.transfer.target:
         return Code.NOT_LEADER
-    backlog_bytes = raft.log_size.bytes_between(
-        raft.state_machine.durable_index, raft.log.last.index
-    )
-    if backlog_bytes > MAX_BACKLOG_BYTES * (1 if needs_space else 2):
-        return Code.BUSY
-    # Disk pressure is a shortage of free space, on the leader or among the voters that it needs for
-    # a quorum. `LOW` means that space is low, and `CRITICAL` is worse.
-    disk_pressure = max(raft.disk_pressure, leader.quorum_disk_pressure)
-    if disk_pressure >= (DiskPressure.LOW if needs_space else DiskPressure.CRITICAL):
-        return Code.DISK_LOW
     return None
-
-
-def reserve_disk_space(raft: Raft, leader: Leader, size: int) -> Code | None:
-    """Reserve `size` bytes for the next entry, or return why it must not be appended."""
-    return leader.disk_reservations.reserve(raft.log.last.index + 1, size, raft.disk)
 
 
 def append_entry(raft: Raft, leader: Leader, kind: EntryKind, payload: bytes = b"") -> None:

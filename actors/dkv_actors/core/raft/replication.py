@@ -38,7 +38,7 @@ from dkv_actors.core.messages.messages import (
     ReplicatedEntry,
 )
 from dkv_actors.core.raft import member_health, reads, snapshots
-from dkv_actors.core.raft.core import HeartbeatEvent, Raft
+from dkv_actors.core.raft.core import DiskPressureEvent, HeartbeatEvent, Raft
 from dkv_actors.core.raft.progress import Progress
 from dkv_actors.core.raft.roles import Leader
 
@@ -247,7 +247,6 @@ def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
 
     _start_round(raft, leader)
     leader.record_periodic_heartbeat(raft.now.us, raft.commit_index)
-    member_health.update_quorum_disk_pressure(raft, leader)
     # Send the next entry to all members at once, to find the fastest majority.
     leader.send_schedule.start_race(raft.log.last.index)
     timing = raft.timing
@@ -317,12 +316,9 @@ def handle_heartbeat_response(
     if progress is None:
         return
     progress.record_contact(raft.now.us, is_caught_up=progress.match_index >= raft.commit_index)
-    # The leader rejects writes if too many voters report disk pressure, a shortage of free space.
-    has_pressure_changed = msg.disk_pressure != progress.status.disk_pressure
-    # Store the report with the sender's boot id, which changes whenever that member restarts.
+    if msg.disk_pressure != progress.status.disk_pressure:
+        raft.emit(DiskPressureEvent())
     progress.status.update(msg, sender.boot_id)
-    if has_pressure_changed:
-        member_health.update_quorum_disk_pressure(raft, leader)
     progress.record_heartbeat_ack(min(msg.round, leader.round))
     if progress.acked_round > leader.reads.confirmed_round:
         reads.release_confirmed_reads(raft, leader)

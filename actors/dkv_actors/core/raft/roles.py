@@ -12,9 +12,8 @@ from msgspec import Struct
 from dkv._ids import UNKNOWN
 from dkv_actors.core.counters import Histogram
 from dkv_actors.core.messages.address import Peer
-from dkv_actors.core.messages.messages import DiskPressure, RequestVote
+from dkv_actors.core.messages.messages import RequestVote
 from dkv_actors.core.raft.configuration import Configuration
-from dkv_actors.core.raft.disk_reservations import DiskReservations
 from dkv_actors.core.raft.leader_state import (
     ClusterClock,
     LeadershipTransfer,
@@ -164,9 +163,6 @@ class Leader(Role):
         followers: All members other than the leader, including learners.
         voters: All voters, including the leader if it is one.
         follower_acks_needed: How many other voters the leader needs for a majority.
-        quorum_disk_pressure: The shortage of disk space on the followers needed to commit; see
-            `member_health.update_quorum_disk_pressure`.
-        disk_reservations: The space on this node's disk that unapplied entries may need.
         clock: The cluster time.
         send_schedule: The fastest majority is sent new entries at once, and the other members get
             them later in batches. This decides when those batches are due.
@@ -192,8 +188,6 @@ class Leader(Role):
         self.followers: list[Progress] = []
         self.voters: list[Progress] = []
         self.follower_acks_needed = 0
-        self.quorum_disk_pressure: int = DiskPressure.NONE
-        self.disk_reservations = DiskReservations(first_index)
 
         self.send_schedule = SendSchedule(first_index)
         self.reads = ReadIndexQueue()
@@ -222,10 +216,6 @@ class Leader(Role):
         if progress is not None and progress.disk_id in (UNKNOWN, peer.disk_id):
             return progress
         return None
-
-    def record_quorum_disk_pressure(self, disk_pressure: int) -> None:
-        """Set `quorum_disk_pressure`."""
-        self.quorum_disk_pressure = disk_pressure
 
     def has_lost_quorum(self, now_us: int) -> bool:
         """Return whether no majority has responded recently (CheckQuorum, thesis §6.2).

@@ -20,7 +20,6 @@ from dkv_actors.core.messages.messages import (
     Chunk,
     ChunkRead,
     ChunkRequest,
-    DiskPressure,
     Installed,
     InstallSnapshot,
     ReadChunk,
@@ -123,7 +122,7 @@ def handle_chunk(raft: Raft, role: Role, sender: Peer, msg: Chunk) -> None:
         role.follow(sender, raft.now.us)  # The heartbeats may be a whole window of chunks behind.
     elif role.leader is not None and sender.name != role.leader.name:
         return
-    if raft.disk_pressure >= DiskPressure.CRITICAL:
+    if raft.is_disk_full:
         raft.counters.add("chunks_rejected_disk_critical")
         return
     raft.send(STATE_MACHINE, msg)
