@@ -1,1 +1,10 @@
-"""The consensus actor, which runs Raft and cluster management."""
+"""The consensus actor, which runs Raft, cluster management and the store's policies.
+
+consensus           the actor: authenticates frames, drives Raft and encodes its messages
+policies            turns proposals into entries, and runs the following while this node leads
+write_admission     rejects writes when memory or disk space is short
+disk_reservations   the disk space for entries that are not applied yet
+lease_expiry        appends the entries that expire leases and sessions
+auto_compaction     appends the compactions of the key history
+handover            gives up the leadership on a low disk or a stall
+"""

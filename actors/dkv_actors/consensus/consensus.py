@@ -1,8 +1,7 @@
-"""The consensus actor, which connects `dkv_actors.core.raft` with `dkv_actors.core.cluster`.
+"""The consensus actor, which connects Raft with cluster management and the store's policies.
 
 In each turn, the actor authenticates incoming frames, drives Raft, and encodes Raft's messages to
-other nodes. A frame identifies its sender and recipient by name, disk id and boot id. Both ids are
-random: one stands for a data directory, the other for one run of the process.
+other nodes.
 
 The event loop delivers the frames, so the actor keeps it informed of the members' addresses and
 keys.

@@ -15,20 +15,23 @@ The caller drives a `core.Raft` in turns, each of which handles one batch of mes
     next_turn_us = turn.finish(raft)
     deliver(raft.take_outbox())
 
+Raft interprets only the entries that change the configuration. The caller appends all others as
+opaque payloads (`proposals`). Raft never calls back: after each step, the caller learns of a new
+role or configuration from `Raft.take_events`.
+
 State lives in classes, and changes only through their methods:
 
     core                    the state that all roles share, and role changes
     roles                   the state of a follower, a candidate and a leader
     failover                the ranking of candidates after the leader has exited
-    leader_state            pending reads, delayed sends and leadership transfer
-    lease_timer             the replicated clock, and lease expiry
-    disk_reservations       the disk space for entries that are not applied yet
+    leader_state            pending reads, delayed sends, leadership transfer and the cluster clock
     progress                the leader's view of one member
     configuration           the member list and its history
     log_tail, log_size      the recent entries, and the size of the log
     log_writer              the writes that the log actor has not confirmed yet
     state_machine_tracker   the entries that were passed to the state machine
     rollback_detection      the entries that each member's disk must contain
+    settings                the timeouts, and the limits of the log
 
 The rules of the protocol are functions that operate on this state:
 
@@ -38,8 +41,9 @@ The rules of the protocol are functions that operate on this state:
     follower                the follower's side of log replication
     reads, forwarding       linearizable reads; passing requests on to the leader
     bootstrap, membership, member_health        creating a cluster and changing its members
+    quorum                  majority arithmetic
     log_retention, snapshots            log compaction
 
-`dkv_actors.core.cluster` adds addresses, certificates and peer authentication on top of this
-package.
+On top of this package, `dkv_actors.core.cluster` adds addresses, certificates and peer
+authentication, and `dkv_actors.consensus` adds the store's policies.
 """
