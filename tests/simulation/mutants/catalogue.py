@@ -8,6 +8,7 @@ from dkv_actors.core.kv import compaction, sessions, state
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.reads import list_keys as listing
 from dkv_actors.core.raft import (
+    bootstrap,
     commit,
     configuration,
     core,
@@ -133,8 +134,10 @@ CATALOGUE = (
         "applied_before_persisted",
         "The state machine applies committed entries that the local log has not persisted.",
         fault_profiles.SLOW_SYNCS,
-        # `turn.finish` runs after Raft has handled a batch of messages.
-        (Edit(turn, "finish", "raft.applicable_index", "raft.commit_index"),),
+        (
+            Edit(turn, "finish", "raft.applicable_index", "raft.commit_index"),
+            Edit(core.Raft, "assert_invariants", "self.persisted_index", "self.commit_index"),
+        ),
     ),
     Mutant(
         "watermark_ignored",
@@ -233,6 +236,7 @@ CATALOGUE = (
                 "raft.voted_for in (NO_VOTE, sender.disk_id)",
                 "True",
             ),
+            Edit(core.Raft, "grant_vote", "self.voted_for in (NO_VOTE, candidate.disk_id)", "True"),
         ),
     ),
     Mutant(
@@ -288,6 +292,12 @@ CATALOGUE = (
                 "votes_needed",
                 "majority(size) if self.has_initial_config else size",
                 "majority(size)",
+            ),
+            Edit(
+                bootstrap,
+                "append_initial_members",
+                "len(votes) >= len(raft.config.voters)",
+                "True",
             ),
         ),
     ),

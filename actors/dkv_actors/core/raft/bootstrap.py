@@ -26,6 +26,7 @@ from dkv_actors.core.raft.roles import Leader
 
 def append_initial_members(raft: Raft, leader: Leader, votes: dict[str, int]) -> None:
     """Append the INITIAL_CONFIG entry. `votes` maps the name of each voter to its disk id."""
+    assert len(votes) >= len(raft.config.voters)
     records = [
         raft.lookup_initial_member(name)._replace(disk_id=disk_id, added_at_ms=raft.now.wall_ms)
         for name, disk_id in votes.items()

@@ -8,7 +8,8 @@ work asynchronously, so four indexes describe how far an entry has progressed:
     state_machine.dispatched_index  the entry was sent to the state machine
     state_machine.durable_index     the state machine has written the entry's effects to disk
 
-They always satisfy durable_index <= dispatched_index <= min(commit_index, persisted_index).
+They always satisfy durable_index <= dispatched_index <= commit_index. An entry is also persisted
+before it is dispatched, so only a snapshot can take dispatched_index beyond persisted_index.
 """
 
 from collections.abc import Callable
@@ -230,6 +231,12 @@ class Raft:
         """Advance the clock before handling a batch of messages."""
         self.now = now
 
+    def assert_invariants(self) -> None:
+        """Check the order of the four indexes; see the module's docstring."""
+        tracker = self.state_machine
+        assert tracker.durable_index <= tracker.dispatched_index <= self.commit_index
+        assert tracker.dispatched_index <= max(self.persisted_index, tracker.skipped_index)
+
     def request_maintenance(self) -> None:
         """Make the current turn run `turn.run_maintenance`."""
         self.needs_maintenance = True
@@ -296,6 +303,7 @@ class Raft:
         A leader that steps down rejects its pending reads. Its entries stay in the log, whether or
         not they are committed.
         """
+        assert term >= self.term, (term, self.term)
         if isinstance(self.role, Leader):
             # The log actor must receive these entries before the next leader can truncate them.
             if self.log_writer.unwritten:
@@ -311,6 +319,7 @@ class Raft:
 
     def become_pre_candidate(self) -> PreCandidate:
         """Become a pre-candidate, which changes neither the term nor the vote."""
+        assert not isinstance(self.role, Leader)
         self.counters.add("pre_votes")
         return self._enter_role(PreCandidate(self.now.us + self._random_election_timeout()))
 
@@ -332,6 +341,8 @@ class Raft:
 
     def become_leader(self) -> Leader:
         """Become the leader of the current term."""
+        assert isinstance(self.role, Candidate)
+        assert self.voted_for == self.disk_id
         self.counters.add("elections_won")
         leader = Leader(
             me=self.me,
@@ -362,6 +373,8 @@ class Raft:
 
     def grant_vote(self, candidate: Peer) -> None:
         """Vote for a candidate and restart the election timer. The caller must persist the vote."""
+        assert isinstance(self.role, Follower)
+        assert self.voted_for in (NO_VOTE, candidate.disk_id)
         self.voted_for = candidate.disk_id
         self.role.reschedule_election(self.now.us + self._random_election_timeout())
 
@@ -374,6 +387,7 @@ class Raft:
 
         A configuration takes effect here, not when it is committed (thesis §4.1).
         """
+        assert entry.term <= self.term, (entry.term, self.term)
         self.log_writer.add(entry)
         size = self.log.append(entry)
         self.log_size.add(entry.index, size)
@@ -390,6 +404,9 @@ class Raft:
         Raises:
             FatalError: The entry at `index` is committed.
         """
+        assert isinstance(self.role, Follower)
+        # A write deletes before it appends, so it would bring unwritten entries back.
+        assert not self.log_writer.unwritten
         if index <= self.commit_index:
             raise_divergence(f"the leader tried to overwrite committed entry {index}")
         bytes_before = self.log.bytes
@@ -402,6 +419,7 @@ class Raft:
 
     def request_trim(self, index: int) -> None:
         """Ask the log actor to delete the entries through `index`, unless it was asked already."""
+        assert index <= self.state_machine.durable_index, index
         if index > self.trimmed_index:
             self.trimmed_index = index
             self.send(LOG, AdvanceBase(index))

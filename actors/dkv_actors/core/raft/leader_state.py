@@ -42,6 +42,7 @@ class ReadIndexQueue:
 
     def add(self, read: PendingRead) -> None:
         """Queue a batch of reads."""
+        assert read.round >= self.required_round, read
         self._reads.append(read)
         self.required_round = read.round
 

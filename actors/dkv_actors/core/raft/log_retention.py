@@ -24,7 +24,7 @@ def trim(raft: Raft) -> None:
     leaves free. The entries for a member that is down go first.
     """
     retention = raft.settings.retention
-    durable_index = min(raft.state_machine.durable_index, raft.state_machine.dispatched_index)
+    durable_index = raft.state_machine.durable_index
     if retention is None or durable_index <= raft.trimmed_index:
         return
 

@@ -76,6 +76,7 @@ class LogTail:
 
     def rebase(self, base: LogPosition) -> None:
         """Advance the base after the entries through `base` were deleted from disk."""
+        assert self.base.index <= base.index <= self.last.index, (base, self.base, self.last)
         self.base = base
         first_run = bisect_right(self._run_starts, base.index + 1) - 1
         if first_run > 0:

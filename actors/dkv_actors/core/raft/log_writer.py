@@ -111,6 +111,7 @@ class LogWriter:
 
     def complete(self, sequence: int) -> list[PendingWrite]:
         """Remove and return the pending writes through `sequence`."""
+        assert sequence <= self.sequence, (sequence, self.sequence)
         writes = []
         while self._pending and self._pending[0].sequence <= sequence:
             writes.append(self._pending.popleft())

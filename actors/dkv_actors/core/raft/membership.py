@@ -237,6 +237,8 @@ def propose_change(
         MembershipError: No change may be made now; see `check_ready_for_change`.
     """
     check_ready_for_change(raft, leader)
+    voters = {record.name for record in change.records if record.is_voter}
+    assert len(voters.symmetric_difference(raft.config.voters)) <= 1, voters
     raft.counters.add("member_changes")
     feature_level = feature_level or raft.config.feature_level
     payload = pack_change(change.records, change.removed, feature_level)

@@ -89,6 +89,7 @@ def append_entry(raft: Raft, leader: Leader, kind: EntryKind, payload: bytes = b
         kind: The kind of entry.
         payload: The encoded content, in the format that `kind` prescribes.
     """
+    assert leader is raft.role
     entry = create_entry(
         raft.log.last.checksum,
         index=raft.log.last.index + 1,

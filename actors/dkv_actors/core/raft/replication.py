@@ -169,6 +169,8 @@ def _send_append(
     raft: Raft, progress: Progress, prev_checksum: bytes, entries: tuple[Entry, ...], size: int
 ) -> None:
     """Send one AppendEntries with the member's next entries, which take `size` bytes."""
+    assert not progress.installing
+    assert progress.match_index < progress.next_index
     prev_index = progress.next_index - 1
     msg = AppendEntries(
         term=raft.term,

@@ -48,6 +48,7 @@ class Role:
 
     def reschedule_election(self, deadline_us: int) -> None:
         """Move the election timer of a node that is not the leader."""
+        assert not isinstance(self, Leader)
         self.deadline = deadline_us
 
 

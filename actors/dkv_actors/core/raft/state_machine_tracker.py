@@ -26,11 +26,13 @@ class StateMachineTracker:
     Attributes:
         dispatched_index: The last entry that was sent to the state machine.
         durable_index: The last entry whose effects the state machine has written to disk.
+        skipped_index: The last entry that the state machine had at startup or from a snapshot.
     """
 
     def __init__(self, applied_index: int) -> None:
         self.dispatched_index = applied_index
         self.durable_index = applied_index
+        self.skipped_index = applied_index
         self._entry_times: dict[int, EntryTimes] = {}
         # The first index of the outstanding read from the log actor, or 0 if there is none.
         self._fetch_index = 0
@@ -81,6 +83,7 @@ class StateMachineTracker:
         """Skip the entries through `index`, because the state machine has installed a snapshot."""
         self.dispatched_index = max(self.dispatched_index, index)
         self.durable_index = max(self.durable_index, index)
+        self.skipped_index = max(self.skipped_index, index)
         self._entry_times.clear()
 
     def read_chunks(self, request: ReadChunk, outbox: Outbox) -> None:

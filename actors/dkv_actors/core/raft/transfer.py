@@ -16,6 +16,9 @@ from dkv_actors.core.raft.roles import Leader
 
 def start(raft: Raft, leader: Leader, target: str) -> None:
     """Start transferring leadership to the voter named `target`."""
+    assert leader is raft.role
+    assert target != raft.name
+    assert any(voter.name == target for voter in leader.voters), target
     raft.counters.add("transfers_started")
     raft.request_maintenance()
     leader.transfer.start(target, raft.now.us + raft.timing.election_us_min)

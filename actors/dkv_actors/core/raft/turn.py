@@ -51,6 +51,7 @@ def finish(raft: Raft) -> int:
     ready_index = raft.applicable_index  # The last entry that is both committed and persisted.
     if raft.state_machine.dispatched_index < ready_index:
         raft.state_machine.dispatch(raft.log, raft.log_size, ready_index, raft.outbox)
+        raft.assert_invariants()
     if raft.log.bytes > WINDOW_BYTES:
         # Shrink the in-memory end of the log. Committed, persisted entries can be read back from
         # disk if they are needed again.
@@ -76,6 +77,7 @@ def run_maintenance(raft: Raft) -> None:
     Raises:
         EvictedError: This node was removed from the cluster.
     """
+    raft.assert_invariants()
     if isinstance(raft.role, Leader):
         _run_leader_maintenance(raft, raft.role)
     membership.exit_if_removed(raft)

@@ -25,10 +25,12 @@ from dkv_actors.core.messages.messages import (
     BaseAdvanced,
     Commit,
     DeclareDataLost,
+    Durable,
     EntryTimes,
     Fetched,
     Heartbeat,
     HeartbeatResponse,
+    Installed,
     InstallSnapshot,
     LeaderAlive,
     Persisted,
@@ -43,7 +45,8 @@ from dkv_actors.core.messages.messages import (
     VoteResponse,
 )
 from dkv_actors.core.raft import forwarding, handlers
-from dkv_actors.core.raft.configuration import pack_change
+from dkv_actors.core.raft.configuration import pack_change, pack_configuration
+from dkv_actors.core.raft.core import RoleChangeEvent
 from dkv_actors.core.raft.handlers import MAX_TERM
 from dkv_actors.core.raft.progress import MAX_INFLIGHT_MESSAGES
 from dkv_actors.core.raft.roles import Candidate, Follower, Leader, PreCandidate
@@ -662,3 +665,28 @@ def test_response_to_stale_heartbeat_confirms_no_round() -> None:
         ),
     )
     assert (response.term, response.round) == (3, 0)
+
+
+# -- Events and invariants -------------------------------------------------------------------------
+def test_every_change_of_role_is_reported() -> None:
+    harness = RaftHarness(1)
+    harness.become_leader()
+    harness.receive(N2, Commit(term=5, commit_index=0))
+    roles = [event.role for event in harness.raft.events if isinstance(event, RoleChangeEvent)]
+    assert [type(role) for role in roles] == [PreCandidate, Candidate, Leader, Follower]
+    assert roles[-1] is harness.raft.role
+
+
+def test_state_machine_must_not_report_an_entry_that_it_was_not_sent() -> None:
+    harness = RaftHarness(1, 1, commit=2)
+    harness.receive(N1, Durable(index=2))
+    with pytest.raises(AssertionError):
+        harness.receive(N1, Durable(index=3))
+
+
+def test_snapshot_may_overtake_the_write_of_its_last_entry() -> None:
+    harness = RaftHarness(1)
+    raft = harness.raft
+    harness.receive(N2, harness.append(1, prev=2, term=1))
+    harness.receive(N1, Installed(*raft.log.last, 0, pack_configuration(raft.config)))
+    assert (raft.persisted_index, raft.state_machine.dispatched_index) == (2, 3)

@@ -107,6 +107,7 @@ def test_follower_accepts_no_entries_while_log_is_full_of_unapplied_entries() ->
     harness.raft.state_machine.dispatched_index = 17
     append = harness.append(1, prev=150, term=1)
     assert not any(write.entries for write in persist_requests(harness.receive(N2, append)))
+    harness.raft.state_machine.dispatched_index = 30
     harness.receive(N1, Durable(index=30))
     assert any(write.entries for write in persist_requests(harness.receive(N2, append)))
 
