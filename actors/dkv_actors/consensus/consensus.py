@@ -123,12 +123,9 @@ class Consensus:
         self._peer_filter = PeerFilter(raft, self._address_book, identity)
         self._hash_checker = StateHashChecker(raft)
         self._admin = Admin(raft, self._address_book, self._hash_checker)
-        # Announces this node to its peers with Hello messages, and keeps its member record current.
         self._announcer = Announcer(raft, self._address_book, self._admin)
-        # Tells the gateway who the leader is.
         self._leader_notifier = LeaderNotifier(raft, self._peer_filter.last_contact_us)
         self._leader_monitor = LeaderMonitor(raft)
-        # Decides how much of the log this node must apply before its permissions are up to date.
         self._catch_up = CatchUp(raft)
         self._watch_hints = WatchHints(raft)
         self._policies = Policies(raft, quota_bytes)

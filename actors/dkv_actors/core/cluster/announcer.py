@@ -64,7 +64,6 @@ class Announcer:
             return  # The log may still be catching up, and a later entry may update the record.
 
         record = raft.config.record(raft.name)
-        # A record with another `disk_id` belongs to a different data directory of this member.
         if raft.role.leader is None or record is None or record.disk_id != raft.disk_id:
             return
         address = self._address_book.own_address

@@ -49,7 +49,6 @@ class CatchUp:
 
     def _is_committed_member(self) -> bool:
         raft = self._raft
-        # A member is identified by its name and its disk id.
         return raft.is_bootstrapped and raft.config_history.committed.is_member(
             raft.name, raft.disk_id
         )

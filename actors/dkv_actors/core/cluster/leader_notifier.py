@@ -91,7 +91,6 @@ class LeaderNotifier:
                 "still downgrade dkv. To finish the upgrade, remove the option from every member "
                 f"to enable level {settings.release.level}"
             )
-        # The event loop writes the process's log messages.
         self._raft.send(
             Local.EVENT_LOOP,
             LogLine(severity=severity, reason="feature_level_capped", message=message),

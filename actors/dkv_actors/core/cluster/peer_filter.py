@@ -272,7 +272,6 @@ class PeerFilter:
             return messages if is_own_frame else self._drop("peer_name_conflict")
         if (
             envelope.cluster_id != self.identity.cluster_id
-            # The genesis entry is the first log entry, which contains the limits.
             or envelope.genesis_checksum != self.identity.genesis_checksum
         ):
             self._report_cluster_mismatch(sender, messages)
@@ -334,7 +333,6 @@ class PeerFilter:
         if may_lead and _CONTROL_TYPES.isdisjoint(map(type, messages)):
             return messages  # This is the common case.
 
-        # Have Raft run its periodic work right after this batch of messages.
         self._raft.request_maintenance()
         accepted_messages = []
         for msg in messages:

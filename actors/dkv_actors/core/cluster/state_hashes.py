@@ -26,7 +26,7 @@ _MAX_TRACKED_INDEXES = 8
 
 
 class Voter(NamedTuple):
-    """A voter's name and the id of its data directory. A replaced disk is a different voter."""
+    """A voter. One whose disk was replaced is a different voter."""
 
     name: str
     disk_id: int

@@ -37,17 +37,15 @@ def append_initial_members(raft: Raft, leader: Leader, votes: dict[str, int]) ->
 def maybe_complete(raft: Raft, leader: Leader) -> None:
     """Append BOOTSTRAPPED once every member has INITIAL_CONFIG and has reported its version."""
     config = raft.config
-    # `leader.first_index` is the first entry of the leader's term.
     if config.bootstrapped_index or raft.commit_index < leader.first_index:
         return
     if any(
         progress.match_index < config.initial_config_index for progress in leader.progress.values()
     ):
         return
-    # The cluster starts at the newest version of the feature set that all members support.
     if feature_level := membership.common_feature_level(raft, leader):
         # The nonce distinguishes this cluster from an earlier cluster with the same settings.
-        # Any random value will do, so use the boot id, which this node drew at random on startup.
+        # Any random value will do, so use the boot id.
         nonce = raft.me.boot_id.to_bytes(NONCE_BYTES)
         proposals.append_entry(
             raft, leader, EntryKind.BOOTSTRAPPED, pack_bootstrapped(feature_level, nonce)

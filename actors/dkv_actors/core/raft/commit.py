@@ -1,7 +1,7 @@
 """How the leader counts acknowledgements and advances the commit index (thesis §3.5, §3.6.2).
 
-Acknowledgements are recorded with the id of the member's data directory (`disk_id`). A member that
-was wiped has a new id, so it is not credited with the entries that it has lost.
+Acknowledgements are recorded by disk id, so a member that was wiped is not credited with the
+entries that it has lost.
 """
 
 from dkv_actors.core.messages.address import Peer
@@ -15,7 +15,6 @@ from dkv_actors.core.raft.roles import Leader
 def handle_append_accepted(raft: Raft, leader: Leader, sender: Peer, msg: AppendAccepted) -> None:
     """Advance a follower's match index, and commit what a majority now has."""
     progress = leader.find_progress(sender)
-    # Check the acknowledged entry against `raft.log`, the in-memory end of the leader's log.
     if progress is None or msg.index > raft.log.last.index:
         return
     checksum = raft.log.checksum_at(msg.index)

@@ -11,10 +11,9 @@ three kinds of members (section numbers refer to the Raft thesis):
 Three kinds of log entries change the configuration. Each takes effect as soon as it is in the log,
 and is undone if it is truncated (§4.1):
 
-    INITIAL_CONFIG  records the disk ids of the initial members; see
-    `dkv_actors.core.raft.bootstrap` BOOTSTRAPPED    completes the bootstrap, and sets the first
-    feature level (`dkv._release`) CONFIG_CHANGE   holds a complete new member list and feature
-    level. At most one member differs
+    INITIAL_CONFIG  records the disk ids of the initial members; see `bootstrap`
+    BOOTSTRAPPED    completes the bootstrap, and sets the first feature level
+    CONFIG_CHANGE   holds a complete new member list and feature level. At most one member differs
                     from the previous list, so the old and the new majorities overlap.
 """
 

@@ -62,7 +62,7 @@ class RecoveredState(NamedTuple):
 
     Attributes:
         name: The node name.
-        disk_id: The random id of the data directory.
+        disk_id: The id of the data directory.
         joining: Whether the node was added to an existing cluster rather than bootstrapping one.
         term: The current term.
         voted_for: The disk id of the candidate that this node voted for in `term`, or NO_VOTE.
@@ -72,7 +72,7 @@ class RecoveredState(NamedTuple):
         config_history: The configurations in the log, oldest first.
         commit_index: The highest index that is known to be committed.
         applied_index: The last entry that the state machine has applied.
-        cluster_time_ms: The last entry's timestamp on the replicated clock by which leases expire.
+        cluster_time_ms: The last entry's timestamp on the replicated clock.
         segments: The sizes of consecutive ranges of entries, which add up to the size of the log.
         acknowledged: The log index that each member has acknowledged, and must therefore still
             have on disk; see `dkv_actors.core.raft.rollback_detection`.
@@ -132,7 +132,7 @@ class Raft:
     `RecoveredState` describes the attributes that are loaded from disk.
 
     Attributes:
-        me: This node's name, disk id and boot id (a random id for this run of the process).
+        me: This node's name, disk id and boot id.
         now: The time at which the current turn started.
         outbox: The messages to send at the end of the turn.
         events: Notifications for the code on top of Raft, which Raft never calls.
@@ -392,8 +392,7 @@ class Raft:
         size = self.log.append(entry)
         self.log_size.add(entry.index, size)
         # After a truncation, the new entry may have an earlier timestamp than the entries that it
-        # replaces. The time must then move backwards too, because keeping the later time would make
-        # leases expire early.
+        # replaces. The time must then move backwards too, because it continues from the last entry.
         self.cluster_time_ms = entry.cluster_time_ms
         if entry.kind in CONFIGURATION_KINDS:
             self._switch_to_config(self.config_history.add(entry))

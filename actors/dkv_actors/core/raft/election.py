@@ -139,7 +139,6 @@ def _may_campaign(raft: Raft) -> bool:
     Only voters campaign. A removed voter may still do so until its removal is committed, because
     its log may be the only one that can win (§4.2.2).
     """
-    # `exit_at_us` is set once this node's removal is committed.
     if not _may_vote(raft) or raft.exit_at_us:
         return False
     if not raft.config.has_initial_config:

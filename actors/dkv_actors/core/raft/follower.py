@@ -55,7 +55,6 @@ def handle_append_entries(raft: Raft, follower: Follower, sender: Peer, msg: App
     truncate_from = _append_new_entries(raft, msg)
     # Compacted entries are committed, so the logs match at least through the base.
     index = max(msg.prev_index + len(msg.entries), raft.log.base.index)
-    # This advances `verified_index`, up to which the log is known to match the current leader's.
     follower.confirm_match(index)
     raft.commit_to(min(msg.commit_index, follower.verified_index))
 
@@ -120,7 +119,6 @@ def _append_new_entries(raft: Raft, msg: AppendEntries) -> int:
                 continue
             truncate_from = index
             raft.truncate(index)
-        # Keep the leader's timestamps: the cluster time, by which leases expire, and the Unix time.
         entry = create_entry(
             tail.last.checksum,
             index=index,
@@ -161,7 +159,6 @@ def handle_heartbeat(raft: Raft, follower: Follower, sender: Peer, msg: Heartbea
         raft.request_maintenance()  # Check timers and trim the log.
         # Every member has the log through this index, so those entries may be trimmed.
         raft.advance_min_match(msg.min_match_index)
-        # The watermark file records the commit index, to reveal lost entries after a restart.
         raft.persist_watermark()
         raft.emit(HeartbeatEvent(is_caught_up=raft.has_caught_up))
         raft.report_leader_contact(msg.commit_index, msg.silence_ms)
@@ -171,12 +168,9 @@ def handle_heartbeat(raft: Raft, follower: Follower, sender: Peer, msg: Heartbea
         term=raft.term,
         round=msg.round,
         disk_pressure=raft.disk_pressure,
-        # The newest version of the feature set that this node supports.
         feature_level=release.level,
         version=release.version,
-        # Whether this node would start a new cluster by itself if it were wiped.
         bootstraps_alone=raft.settings.bootstraps_alone,
-        # The name of a component of this node that makes no progress, or "".
         stalled=raft.stalled_component,
         is_log_full=log_retention.is_full(raft),
     )

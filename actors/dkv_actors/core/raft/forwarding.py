@@ -28,8 +28,7 @@ def forward_proposal(raft: Raft, role: Role, sender: Peer, msg: Propose) -> None
         # This node could not store the entry, so it would never learn the result.
         raft.send(GATEWAY, Refused(batch=msg.batch, code=Code.DISK_LOW))
     else:
-        # `round` is the number of the last heartbeat that this node received. The leader knows when
-        # it sent its heartbeats, so it can estimate the request's age and reject an expired one.
+        # The leader estimates the age of the batch from the round.
         raft.send(role.leader, replace(msg, round=role.round))
 
 

@@ -75,9 +75,7 @@ MessageWithTerm = (
 )
 MESSAGES_WITH_TERM = frozenset(get_args(MessageWithTerm))
 
-# These messages list the highest committed index that each member has acknowledged, by the id of
-# its data directory (`disk_id`). The receiver looks up its own index in the list. If its log ends
-# before that index, it has lost entries (`dkv_actors.core.raft.rollback_detection`).
+# These messages list the index that each member must still have; see `rollback_detection`.
 _MessageWithAcks = Heartbeat | PreVote | PreVoteResponse | RequestVote
 _MESSAGES_WITH_ACKS = frozenset(get_args(_MessageWithAcks))
 

@@ -1,9 +1,6 @@
 """The leader's view of each member's health, including its own.
 
 `dkv_actors.core.health` has the rules.
-
-A member that responds to heartbeats can still be unhealthy. One of its components may make no
-progress (`stalled` names it), or its disk may be nearly full (`disk_pressure`).
 """
 
 from dkv_actors.core.health import REPLICATION, MemberHealth

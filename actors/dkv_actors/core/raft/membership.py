@@ -311,7 +311,6 @@ def common_feature_level(raft: Raft, leader: Leader) -> int:
         status = progress.status
         if status.release is None or not is_alive(raft, progress):
             return 0
-        # The boot id is a random id that changes with every start of the member's process.
         if status.boot_id != raft.peer(progress.name).boot_id:
             return 0  # The member has restarted since it reported its release.
         level = min(level, status.release.level)

@@ -86,8 +86,7 @@ class ReportedStatus:
         stalled_component: The part of the member that is not making progress, or "".
         bootstraps_alone: Whether the member would start a new cluster by itself if it were wiped.
         release: The member's version and supported features, or None before its first response.
-        boot_id: The random id that the member generated at startup. If the member has another boot
-            id by now, it has restarted, and `release` may be out of date.
+        boot_id: If the member has another boot id by now, `release` may be out of date.
     """
 
     disk_pressure: int = DiskPressure.NONE

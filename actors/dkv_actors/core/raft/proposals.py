@@ -4,10 +4,8 @@ A proposal is a batch of client requests from a node's gateway. The caller decid
 it, and encodes it as an opaque payload. The leader stamps each entry with the cluster time, which
 it continues from the last entry in the log.
 
-This module only appends entries to `raft.log`, the in-memory end of the log. Once all the messages
-that arrived together have been handled, `dkv_actors.core.raft.turn.finish` sends the new entries to
-the followers and then to the leader's own disk, so that the writes run in parallel (thesis
-§10.2.1).
+This module only appends entries to `raft.log`. At the end of the turn, `turn.finish` sends them to
+the followers and then to the leader's own disk, so that the writes run in parallel (§10.2.1).
 """
 
 from dkv._errors import Code

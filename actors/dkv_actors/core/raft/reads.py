@@ -25,13 +25,12 @@ from dkv_actors.core.raft.roles import Leader
 def handle_read_index(raft: Raft, leader: Leader, sender: Peer, msg: ReadIndex) -> None:
     """Respond with the read index, or queue the request for the next heartbeat round."""
     index = max(raft.commit_index, leader.first_index)
-    origin: Destination = GATEWAY  # The local actor that serves clients.
+    origin: Destination = GATEWAY
     follower_acks = 0
     if sender != raft.me:
         origin = sender
         # The sender's clients now wait for `index`, so replicate to it with priority.
         leader.record_forwarded_request(sender, index, raft.now.us)
-        # A voter is identified by its name and by the id of its data directory (`disk_id`).
         if msg.term == raft.term and raft.config.is_voter(sender.name, sender.disk_id):
             follower_acks = 1
     if follower_acks >= leader.follower_acks_needed and index <= raft.commit_index:

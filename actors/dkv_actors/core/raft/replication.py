@@ -235,11 +235,7 @@ def _would_repeat_payload(raft: Raft, progress: Progress) -> bool:
 # -- Heartbeats ----------------------------------------------------------------------------------
 def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
     """Send the periodic heartbeat to every member, and retransmit what may have been lost."""
-    # A member loses entries if its data directory is rolled back, for example to a VM snapshot. To
-    # detect that, the heartbeat lists the highest committed index that each member has
-    # acknowledged, under the id of that member's data directory. Committed entries are never
-    # truncated, so a member whose log ends before its listed index has lost data. See
-    # `dkv_actors.core.raft.rollback_detection`.
+    # The heartbeat lists what each member must still have; see `rollback_detection`.
     acks = [
         DiskAck(progress.acked_disk_id, min(progress.match_index, raft.commit_index))
         for progress in leader.progress.values()
@@ -263,8 +259,6 @@ def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
         elif raft.now.us - progress.last_sent_us >= resend_after_us:
             _retransmit(raft, progress)
 
-    # Record the commit index in the watermark file, which is separate from the log. If the log ends
-    # before that index after a restart, this node knows that it has lost entries.
     raft.persist_watermark()
     raft.emit(HeartbeatEvent(is_caught_up=True))
     raft.report_leader_contact(raft.commit_index)

@@ -35,8 +35,7 @@ class Role:
     Attributes:
         deadline: When the election timer expires or, for a leader, when the next periodic
             heartbeat is due. In monotonic microseconds.
-        leader: The leader of the current term, if known. A `Peer` has a name, a disk id and a boot
-            id (the random id of its current run). The ids are taken from the leader's messages,
+        leader: The leader of the current term, if known. Its ids are taken from its messages,
             because the local configuration may not list the leader yet.
         round: The sequence number of the leader's latest heartbeat that this node knows of.
     """

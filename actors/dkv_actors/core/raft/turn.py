@@ -126,9 +126,6 @@ def _is_no_longer_voter(raft: Raft) -> bool:
 
     A removed leader stays until its removal is committed (thesis §4.2.2). Likewise, a leader whose
     own promotion is not committed yet must stay to commit it.
-
-    A voter is identified by its name and its disk id. These ids are unknown until the log has the
-    initial configuration.
     """
     committed_config = raft.config_history.committed
     return (
