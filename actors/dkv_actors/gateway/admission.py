@@ -40,6 +40,7 @@ from dkv_actors.core.kv.access import NO_RULES, REVOCATIONS_ID_BYTES, Access, De
 from dkv_actors.core.limits import MAX_CONNECTIONS, REQUEST_CEILINGS
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.messages import FromClient
+from dkv_actors.core.messages.payloads import Credential
 from dkv_actors.gateway.principal import (
     ANONYMOUS_ADMIN,
     ANONYMOUS_ETCD_CLIENT,
@@ -51,10 +52,10 @@ from dkv_actors.gateway.requests import (
     LinearizableRead,
     PendingOperation,
     PendingRequest,
+    PendingWatch,
     PendingWrite,
     ReplyAddress,
     SerializableRead,
-    WatchPoll,
 )
 
 # Verifies a certificate, given its text, the connection's CURVE key (Z85) and the Unix time in
@@ -373,7 +374,7 @@ class Admission:
             request_class = PendingOperation
         elif type(op) is ops.Watch and (op.revision or op.cursor):
             # A watch without a starting point only fetches the current position, as a plain read.
-            request_class = WatchPoll
+            request_class = PendingWatch
         elif getattr(op, "serializable", False):
             request_class = SerializableRead
         else:

@@ -18,10 +18,10 @@ from dkv_actors.gateway.replies import ReplySender
 from dkv_actors.gateway.requests import (
     ClientRequest,
     LinearizableRead,
+    PendingWatch,
     PendingWrite,
     Rejection,
     SerializableRead,
-    WatchPoll,
 )
 
 _ROLES_CHANGED = Rejection(
@@ -71,7 +71,7 @@ class Authorization:
             self._reads.add_barrier(request)
         elif denial := self._admission.check_roles(request):
             self._replies.reject(request, Code.DENIED, denial.message())
-        elif request.was_denied and not isinstance(request, WatchPoll):
+        elif request.was_denied and not isinstance(request, PendingWatch):
             # Later writes may have overtaken this request, so the client decides how to go on.
             self._replies.reject(request, *_ROLES_CHANGED)
         else:
@@ -89,7 +89,7 @@ def _needs_barrier(request: ClientRequest, has_leader: bool) -> bool:
         return False
     # The request may have been denied only because this node had not yet applied a new permission.
     # Likewise, a watch's cursor may be ahead only because this node lags.
-    if request.was_denied or (isinstance(request, WatchPoll) and request.was_ahead):
+    if request.was_denied or (isinstance(request, PendingWatch) and request.was_ahead):
         return True
     # Without security, every client is ANONYMOUS_ADMIN, whose access cannot be taken away.
     is_sensitive = request.kind.is_mutation or request.kind.reads_log

@@ -83,10 +83,10 @@ from dkv_actors.gateway.request_stats import RequestStats
 from dkv_actors.gateway.requests import (
     ClientRequest,
     LinearizableRead,
+    PendingWatch,
     PendingWrite,
     Rejection,
     SerializableRead,
-    WatchPoll,
 )
 from dkv_actors.gateway.watches import ClientWatches
 from dkv_actors.gateway.writes import ClientWrites
@@ -336,7 +336,7 @@ class Gateway:
             self._reads.add_linearizable(request)
         elif isinstance(request, SerializableRead):
             self._reads.add_local(request)
-        elif isinstance(request, WatchPoll):
+        elif isinstance(request, PendingWatch):
             self._watches.add(request)
         elif isinstance(request.op, ops.WatchCancel):
             self._watches.cancel_watch(request, request.op)

@@ -258,7 +258,7 @@ class SerializableRead(PendingOperation):
     """A read that `ClientReads` serves without a read index, so it may return stale data."""
 
 
-class WatchPoll(PendingOperation):
+class PendingWatch(PendingOperation):
     """A watch with a starting point, which `ClientWatches` serves.
 
     Attributes:

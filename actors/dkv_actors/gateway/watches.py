@@ -33,7 +33,7 @@ from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import RequestTracker
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
 from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
-from dkv_actors.gateway.requests import PendingOperation, Rejection, WatchPoll
+from dkv_actors.gateway.requests import PendingOperation, PendingWatch, Rejection
 
 # A node cancels its watches if it has no leader for this long, or for two election timeouts if that
 # is longer.
@@ -65,7 +65,7 @@ class ClientWatches:
         replies: ReplySender,
         unsent: UnsentResponses,
     ) -> None:
-        self.polls: dict[int, WatchPoll] = {}
+        self.polls: dict[int, PendingWatch] = {}
         self.deadline = NEVER_US
         self._context = context
         self._tracker = tracker
@@ -90,7 +90,7 @@ class ClientWatches:
         lifetime_us = max(WATCH_LEADERLESS_US, self._context.timing.election_us_max)
         self._stale_at_us = self._context.now.us + lifetime_us
 
-    def add(self, request: WatchPoll) -> None:
+    def add(self, request: PendingWatch) -> None:
         """Send a poll to the state machine, unless this node is stale or has too many polls."""
         now_us = self._context.now.us
         if now_us >= self._stale_at_us:
@@ -115,7 +115,7 @@ class ClientWatches:
         )
         self._context.outbox.append((Local.STATE_MACHINE, msg))
 
-    def _find_exceeded_limit(self, request: WatchPoll) -> str:
+    def _find_exceeded_limit(self, request: PendingWatch) -> str:
         """Return an error message if there is no room for a poll, and "" otherwise."""
         name = request.charged_principal
         # The etcd port cannot move to another node, and all its watches depend on a single poll.
@@ -201,7 +201,7 @@ class ClientWatches:
         if rejection is not None:
             self._replies.reject(request, rejection.code, rejection.message)
 
-    def _remove(self, batch: int) -> WatchPoll:
+    def _remove(self, batch: int) -> PendingWatch:
         request = self.polls.pop(batch)
         self._cancellations.pop(batch, None)
         self._batch_numbers.pop((request.client, request.reply_to.message_id), None)
@@ -209,6 +209,6 @@ class ClientWatches:
         return request
 
 
-def _poll_cost(request: WatchPoll) -> int:
+def _poll_cost(request: PendingWatch) -> int:
     """Return how many watches a poll counts as. Long keys count extra, for their memory."""
     return 1 + request.size // KIB

@@ -32,7 +32,7 @@ class WriteRequest(Message, frozen=True):
     send_after_sync: tuple[tuple[Peer, Message], ...]
 
 
-class PendingWrite(Struct):
+class UnconfirmedWrite(Struct):
     """A write that the log actor has not confirmed yet.
 
     Attributes:
@@ -66,7 +66,7 @@ class LogWriter:
         self.voted_for = voted_for
         self.commit_index = commit_index
         self._acknowledged = acknowledged
-        self._pending: deque[PendingWrite] = deque()
+        self._pending: deque[UnconfirmedWrite] = deque()
 
     def add(self, entry: Entry) -> None:
         """Include an entry in the next write."""
@@ -95,7 +95,7 @@ class LogWriter:
         self.term = term
         self.voted_for = voted_for
         self.commit_index = commit_index
-        self._pending.append(PendingWrite(self.sequence, last_index, now_us))
+        self._pending.append(UnconfirmedWrite(self.sequence, last_index, now_us))
         persist = Persist(
             sequence=self.sequence,
             truncate_from=truncate_from,
@@ -109,7 +109,7 @@ class LogWriter:
         self.unwritten.clear()
         return WriteRequest(persist, send_after_sync)
 
-    def complete(self, sequence: int) -> list[PendingWrite]:
+    def complete(self, sequence: int) -> list[UnconfirmedWrite]:
         """Remove and return the pending writes through `sequence`."""
         assert sequence <= self.sequence, (sequence, self.sequence)
         writes = []
