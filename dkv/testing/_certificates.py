@@ -11,7 +11,7 @@ from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.schema import BuiltInRole
 from dkv._security.certificate import CLIENT_ROLES
 from dkv.client._engine.calls import Prefixes, list_prefixes
-from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, Principal
+from dkv_actors.core.principal import ANONYMOUS_ADMIN, Principal
 
 _KEY_BYTES = 32
 

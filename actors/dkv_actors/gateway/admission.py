@@ -41,7 +41,7 @@ from dkv_actors.core.limits import MAX_CONNECTIONS, REQUEST_CEILINGS
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.messages import FromClient
 from dkv_actors.core.messages.payloads import Credential
-from dkv_actors.gateway.principal import (
+from dkv_actors.core.principal import (
     ANONYMOUS_ADMIN,
     ANONYMOUS_ETCD_CLIENT,
     ETCD_PORT_PRINCIPAL,

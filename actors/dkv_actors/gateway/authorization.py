@@ -9,10 +9,10 @@ the role may just have been assigned, so the denial also waits for a barrier.
 """
 
 from dkv._errors import Code
+from dkv_actors.core.principal import ANONYMOUS_ADMIN
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.audit import AUDITED_OPERATIONS, AuditLog
 from dkv_actors.gateway.context import GatewayContext
-from dkv_actors.gateway.principal import ANONYMOUS_ADMIN
 from dkv_actors.gateway.reads import ClientReads
 from dkv_actors.gateway.replies import ReplySender
 from dkv_actors.gateway.requests import (

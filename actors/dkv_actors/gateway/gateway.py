@@ -57,6 +57,7 @@ from dkv_actors.core.messages.messages import (
     TailResponse,
     WatchPush,
 )
+from dkv_actors.core.principal import KeyHolder, Principal
 from dkv_actors.core.timing import Timing
 from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.gateway.admission import Admission, RejectedRequest
@@ -74,7 +75,6 @@ from dkv_actors.gateway.pending import (
     RequestTracker,
     parse_leader_code,
 )
-from dkv_actors.gateway.principal import KeyHolder, Principal
 from dkv_actors.gateway.progress_notices import ProgressNotices
 from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.gateway.reads import ClientReads

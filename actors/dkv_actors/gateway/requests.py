@@ -20,7 +20,7 @@ from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.schema import BuiltInRole, Operation, OperationKind, RawOp
 from dkv._protocol.txn import WriteFlags
 from dkv_actors.core.messages.payloads import Request, compute_digest, join_request
-from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, Principal
+from dkv_actors.core.principal import ANONYMOUS_ADMIN, Principal
 
 # Queues and limits measure requests in cost units. One small operation costs one unit. A request
 # costs more if it is large, or if it is a transaction with many parts (compares and operations).

@@ -28,10 +28,10 @@ from dkv_actors.core.limits import (
 )
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import AwaitChanges, CancelReads, ReadResponse, WatchPush
+from dkv_actors.core.principal import ETCD_PORT_PRINCIPAL
 from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import RequestTracker
-from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
 from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
 from dkv_actors.gateway.requests import PendingOperation, PendingWatch, Rejection
 

@@ -9,7 +9,7 @@ from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.access import access_from_result, password_id
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import FromClient
-from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
+from dkv_actors.core.principal import ETCD_PORT_PRINCIPAL, Principal
 from tests.simulation.scenarios.secured_world import ROOT, SecuredWorld, parse_certificate
 from tests.support.protocol.outcome import Outcome
 

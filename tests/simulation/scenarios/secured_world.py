@@ -9,8 +9,8 @@ from dkv._protocol.schema import BuiltInRole
 from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import Apply, CloseConnections, FromClient
+from dkv_actors.core.principal import Principal
 from dkv_actors.gateway.admission import Verifier
-from dkv_actors.gateway.principal import Principal
 from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.world import Node, World, accept_all
 

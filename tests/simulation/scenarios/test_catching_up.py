@@ -10,7 +10,7 @@ from dkv._limits import MS, SECOND
 from dkv._protocol.status import NodeStatus
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import AppendEntries, Apply
-from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
+from dkv_actors.core.principal import ETCD_PORT_PRINCIPAL, Principal
 from tests.simulation.scenarios.helpers import replace_disk
 from tests.simulation.scenarios.secured_world import (
     EVE,

@@ -7,7 +7,7 @@ import pytest
 
 from dkv._limits import INT_MAX, SECOND
 from dkv._protocol.schema import BuiltInRole
-from dkv_actors.gateway.principal import Principal
+from dkv_actors.core.principal import Principal
 from dkv_services.backup.file_format import save_backup
 from tests.simulation.scenarios import interrupted_restore
 from tests.simulation.scenarios.secured_world import SecuredWorld, parse_certificate

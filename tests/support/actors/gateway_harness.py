@@ -36,7 +36,6 @@ from dkv_actors.core.messages.messages import (
 from dkv_actors.core.timing import Timing
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
-from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
 from tests.support.protocol.outcome import Outcome, parse_outcomes
 
 ROLES = {

@@ -9,7 +9,7 @@ from unittest.mock import patch
 from google.protobuf.message import Message
 
 from dkv.client import AsyncClient
-from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
+from dkv_actors.core.principal import ETCD_PORT_PRINCIPAL
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
 from dkv_services.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv_services.etcd.node_view import NodeView

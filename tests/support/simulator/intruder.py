@@ -16,7 +16,7 @@ from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.schema import Argument, BuiltInRole
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import FromClient
-from dkv_actors.gateway.principal import Principal
+from dkv_actors.core.principal import Principal
 from tests.support.simulator.admin import fake_key
 from tests.support.simulator.forgery import ATTACKER
 

@@ -40,7 +40,7 @@ from dkv._protocol.status import ConnectionCounts
 from dkv._security.certificate import PUBLIC_KEY_BYTES
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.messages import LogLine
-from dkv_actors.gateway.principal import KeyHolder
+from dkv_actors.core.principal import KeyHolder
 from dkv_actors.runtime.net.connections import Connection, Connections, trust_all
 from dkv_actors.runtime.net.descriptors import (
     SocketHandle,

@@ -16,7 +16,7 @@ from dkv._security.certificate import Certificate, fingerprint, read_certificate
 from dkv._security.errors import CertificateError
 from dkv._security.trust_file import Trust
 from dkv_actors.core.limits import MAX_CONNECTIONS
-from dkv_actors.gateway.principal import Principal
+from dkv_actors.core.principal import Principal
 from dkv_actors.runtime.net.certificate_usage import RecentClients, UsageReport
 
 

@@ -40,7 +40,7 @@ from typing import NamedTuple
 from dkv._host.tcp_traffic import Traffic, read_traffic
 from dkv._limits import KIB, MS, SECOND
 from dkv_actors.core.client_limiter import ClientLimiter
-from dkv_actors.gateway.principal import KeyHolder
+from dkv_actors.core.principal import KeyHolder
 from dkv_actors.runtime.net.descriptors import ConnectionLimits
 
 # A closed connection can leave frames that the node has yet to process. A client whose public key

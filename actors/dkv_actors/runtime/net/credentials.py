@@ -29,7 +29,7 @@ from dkv._security.errors import CertificateError
 from dkv._security.identity import Identity, load_identity, load_node_certificates, renewal_hint
 from dkv._security.trust_file import Trust
 from dkv_actors.core.messages.messages import CertificatesLoaded, MemberCertificate, PeerList
-from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
+from dkv_actors.core.principal import ETCD_PORT_PRINCIPAL, Principal
 from dkv_actors.runtime.net.sockets import KeyPair
 from dkv_actors.runtime.settings import Settings
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from dkv._host.tcp_traffic import Traffic
 from dkv._limits import KIB, MIB, SECOND
-from dkv_actors.gateway.principal import KeyHolder
+from dkv_actors.core.principal import KeyHolder
 from dkv_actors.runtime.net.connections import BacklogSample, Connection, Connections
 
 # Data that libzmq has received but the node has not read: per connection, for the unauthenticated

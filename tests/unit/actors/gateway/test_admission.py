@@ -9,8 +9,8 @@ from dkv._security.certificate import Certificate
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.messages import FromClient
+from dkv_actors.core.principal import Principal
 from dkv_actors.gateway.admission import Admission, RejectedRequest
-from dkv_actors.gateway.principal import Principal
 
 NOT_AFTER = 1_700_000_000
 CERTIFICATE = Certificate(

@@ -16,9 +16,9 @@ from dkv._protocol.frames import PROTOCOL_VERSION
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.access import NO_RULES
 from dkv_actors.core.messages.messages import AccessChanged, FromClient
+from dkv_actors.core.principal import ETCD_PORT_PRINCIPAL
 from dkv_actors.core.unsent import MAX_UNSENT_BYTES
 from dkv_actors.gateway.intake import MAX_WAITING_BYTES
-from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
 from dkv_actors.gateway.window import MAX_WINDOW
 from tests.support.actors.gateway_harness import GatewayHarness
 from tests.support.actors.pipes import Pipe

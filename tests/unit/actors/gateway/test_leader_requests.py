@@ -24,7 +24,7 @@ from dkv_actors.core.messages.messages import (
     ReadIndexResponse,
     Refused,
 )
-from dkv_actors.gateway.principal import Principal
+from dkv_actors.core.principal import Principal
 from tests.support.actors.gateway_harness import TTL_US, AutoReadHarness, GatewayHarness
 
 LEADER_OPERATIONS = [op for op, kind in OPERATIONS.items() if kind.route == "leader"]

@@ -1,7 +1,7 @@
 """What the gateway does when the node has reloaded its certificates."""
 
 from dkv_actors.core.messages.messages import CertificatesLoaded, CloseConnections
-from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
+from dkv_actors.core.principal import ETCD_PORT_PRINCIPAL
 from tests.support.actors.gateway_harness import GatewayHarness
 
 

@@ -8,7 +8,7 @@ import pytest
 from dkv._protocol.schema import BuiltInRole
 from dkv._protocol.status import CertificateInfo
 from dkv_actors.core.messages.messages import LogLine
-from dkv_actors.gateway.principal import Principal
+from dkv_actors.core.principal import Principal
 from dkv_actors.runtime.net.certificate_usage import MAX_REPORTED_CLIENTS, UsageReport
 from dkv_actors.runtime.net.client_certificates import ClientCertificates
 from dkv_actors.runtime.process.certificate_monitor import CertificateMonitor

@@ -13,7 +13,7 @@ import pytest
 
 from dkv._host.tcp_traffic import Traffic
 from dkv._limits import MS, SECOND
-from dkv_actors.gateway.principal import KeyHolder
+from dkv_actors.core.principal import KeyHolder
 from dkv_actors.runtime.net.connections import Connection, Connections
 from dkv_actors.runtime.net.descriptors import ConnectionLimits
 

@@ -10,7 +10,7 @@ from dkv._host.tcp_traffic import Traffic
 from dkv._limits import CLIENT_WINDOW_BYTES, KIB, MIB, MS, SECOND
 from dkv_actors.core.messages.codec import MAX_PEER_FRAME_BYTES
 from dkv_actors.core.messages.entries import WINDOW_BYTES
-from dkv_actors.gateway.principal import KeyHolder
+from dkv_actors.core.principal import KeyHolder
 from dkv_actors.runtime.net.connections import MAX_ORPHANED_FRAMES, Connections
 from dkv_actors.runtime.net.unread_limit import (
     MAX_UNAUTHENTICATED_UNREAD_BYTES,
