@@ -35,6 +35,7 @@ from dkv_actors.core.messages.messages import (
     Apply,
     CatchUpTo,
     FromClient,
+    JoinInfoChanged,
     LeaderAlive,
     LeaderChanged,
     Propose,
@@ -95,7 +96,7 @@ class MemoryNode:
             admission,
             self._status,
             counters,
-            lambda: JoinInfoResult(_NAME, "bootstrapped", *seed, ()),
+            JoinInfoChanged(JoinInfoResult(_NAME, "bootstrapped", *seed, ())),
             no_certificates,  # Rejects the certificates of joining nodes.
             Timing(),
         )

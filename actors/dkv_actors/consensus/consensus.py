@@ -135,6 +135,7 @@ class Consensus:
         self._shutdown_deadline_us = 0
         self._published_peer_list = PeerList(())
         self._peer_list_cache_key: object = None
+        self._published_node_info = self.node_info()
         # An envelope is the header of a frame, which identifies its sender and recipient.
         self._envelope_cache: dict[Peer, Envelope] = {}
 
@@ -274,7 +275,19 @@ class Consensus:
         self._catch_up.update()
         self._watch_hints.update()
         self._envelope_cache.clear()
+        self._publish_node_info(outbox)
         self._publish_peer_list(outbox)
+
+    def _publish_node_info(self, outbox: Outbox) -> None:
+        """Update the gateway's answer to `join_info`, ahead of Raft's messages of this turn.
+
+        Only a bootstrap, a snapshot or a configuration changes the answer, and maintenance runs in
+        every turn until those are complete.
+        """
+        info = self.node_info()
+        if info != self._published_node_info:
+            self._published_node_info = info
+            outbox.append((Local.GATEWAY, info.to_message()))
 
     # -- Shutdown --------------------------------------------------------------------------------
     def _begin_shutdown(self) -> None:

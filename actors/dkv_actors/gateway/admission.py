@@ -103,25 +103,20 @@ class Admission:
         limits: This node's size limits.
         verify: Verifies certificates. None disables security, so that all clients are admins.
         counters: Counts the rejections.
-        is_awaited: Returns whether this node offers a restored state to the member of this name.
 
     Attributes:
         validator: The validator for the cluster's current feature level.
         access: This node's copy of the users, roles and revocations.
         is_access_current: False while the node is catching up, so that `access` may be outdated.
+        awaited_members: The members to which this node offers a restored state.
     """
 
-    def __init__(
-        self,
-        limits: RequestLimits,
-        verify: Verifier | None,
-        counters: Counters,
-        is_awaited: Callable[[str], bool] = lambda _name: False,
-    ) -> None:
+    def __init__(self, limits: RequestLimits, verify: Verifier | None, counters: Counters) -> None:
         # The lowest feature level, `BOOTSTRAP_LEVEL`, applies until the cluster's level is known.
         self.validator = Validator(limits, BOOTSTRAP_LEVEL)
         self.access = NO_RULES
         self.is_access_current = verify is None
+        self.awaited_members: tuple[str, ...] = ()
         self._limits = limits
         self._max_request_bytes = limits.request_bytes_max
         self._is_level_stale = True
@@ -129,7 +124,6 @@ class Admission:
         self._max_level_validator = Validator(limits, INT_MAX)
         self._ceiling_validator = Validator(REQUEST_CEILINGS, INT_MAX)
         self._verify = verify
-        self._is_awaited = is_awaited
         self._counters = counters
         # An LRU cache of verified certificates by User-Id. It includes revoked certificates.
         self._principals: OrderedDict[str, Principal] = OrderedDict()
@@ -209,7 +203,7 @@ class Admission:
 
     def _is_exempt(self, principal: Principal) -> bool:
         # A backup may revoke a member's certificate, which only a running cluster can undo.
-        return principal.is_node and self._is_awaited(principal.name)
+        return principal.is_node and principal.name in self.awaited_members
 
     def find_principal(self, user_id: str) -> Principal | None:
         """Return a key's principal, or None if it is unauthenticated or revoked. Thread-safe."""

@@ -29,7 +29,6 @@ from msgspec.structs import replace
 from dkv._errors import Code
 from dkv._limits import MS, NEVER_US, SECOND, RequestLimits
 from dkv._protocol import ops
-from dkv._protocol.results import JoinInfoResult
 from dkv._protocol.status import GatewayStatus, NodeStatus
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.access import unpack_access
@@ -44,6 +43,7 @@ from dkv_actors.core.messages.messages import (
     ClusterIdAssigned,
     FromClient,
     Installed,
+    JoinInfoChanged,
     LeaderAlive,
     LeaderChanged,
     PeerList,
@@ -111,7 +111,7 @@ class Gateway:
         admission: Authenticates and validates requests.
         get_node_status: Returns the status of the node and of its other actors.
         counters: The gateway's event counters.
-        get_join_info: Returns the result of the `join_info` operation.
+        join_info: The answer to `join_info`, until consensus sends a newer one.
         verify_member: Verifies a member's certificate and returns its key.
         timing: Raft's timeouts.
         slow_us: Log requests that take longer than this. 0 disables the log.
@@ -134,7 +134,7 @@ class Gateway:
         admission: Admission,
         get_node_status: Callable[[], NodeStatus],
         counters: Counters,
-        get_join_info: Callable[[], JoinInfoResult],
+        join_info: JoinInfoChanged,
         verify_member: MemberVerifier,
         timing: Timing,
         slow_us: int = 0,
@@ -171,7 +171,7 @@ class Gateway:
             admission,
             unsent,
             limits,
-            get_join_info,
+            join_info,
             self._collect_status,
         )
         self._capacity = Capacity(context, self._availability, admission, tracker.limiter)
@@ -198,6 +198,7 @@ class Gateway:
             AppliedUpTo: self._local_requests.handle_applied_up_to,
             TailResponse: self._local_requests.handle_tail_response,
             PeerList: self._local_requests.handle_peer_list,
+            JoinInfoChanged: self._local_requests.handle_join_info,
             ProposalsLost: self._writes.handle_lost,
             Refused: self._handle_refused,
             LeaderChanged: self._handle_leader_changed,

@@ -25,6 +25,7 @@ from dkv_actors.core.messages.messages import (
     AppliedUpTo,
     AwaitApplied,
     ClusterIdAssigned,
+    JoinInfoChanged,
     MemberAddress,
     PeerList,
     TailQuery,
@@ -46,8 +47,7 @@ class _TailPoll(NamedTuple):
 class LocalRequests:
     """Handles the operations that the gateway serves itself.
 
-    The callback `get_status` returns the result of the `status` operation. `get_join_info` returns
-    that of `join_info`.
+    The callback `get_status` returns the result of the `status` operation.
 
     Attributes:
         peer_list: The latest list of members from the consensus actor.
@@ -64,7 +64,7 @@ class LocalRequests:
         admission: Admission,
         unsent: UnsentResponses,
         limits: RequestLimits,
-        get_join_info: Callable[[], JoinInfoResult],
+        join_info: JoinInfoChanged,
         get_status: Callable[[], NodeStatus],
     ) -> None:
         self.peer_list = PeerList(())
@@ -76,7 +76,6 @@ class LocalRequests:
         self._admission = admission
         self._unsent = unsent
         self._limits = limits
-        self._get_join_info = get_join_info
         self._get_status = get_status
         self._server_certificate = b""
         self.cluster_id = b""  # Empty until the state machine reports the id.
@@ -87,6 +86,7 @@ class LocalRequests:
         self._applied_index = 0  # As last reported by the state machine.
         self._awaited_index: int | None = None  # The index of the outstanding `AwaitApplied`.
         self._status_requests: list[PendingOperation] = []
+        self.handle_join_info(join_info)
 
     def add(self, request: PendingOperation) -> None:
         """Reply to a request, or queue it for `flush`."""
@@ -149,6 +149,11 @@ class LocalRequests:
     def handle_peer_list(self, msg: PeerList) -> None:
         """Store the list of members."""
         self.peer_list = msg
+
+    def handle_join_info(self, msg: JoinInfoChanged) -> None:
+        """Store the answer to `join_info`, and who may ask for it despite a revocation."""
+        self._join_info = msg.result
+        self._admission.awaited_members = msg.awaited_members
 
     # -- Tailing the log ---------------------------------------------------------------------------
     def _add_tail(self, request: PendingOperation, op: ops.Tail) -> None:
@@ -275,7 +280,7 @@ class LocalRequests:
         )
 
     def _build_join_info(self) -> JoinInfoResult:
-        info = self._get_join_info()
+        info = self._join_info
         # A node must not give up its data for an invitation that no leader can honour.
         return info if self._context.cluster.leader else replace(info, invited=())
 

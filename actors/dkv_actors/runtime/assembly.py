@@ -193,9 +193,7 @@ def _assemble(
     gateway = Gateway(
         settings.name,
         settings.limits,
-        Admission(
-            settings.limits, spec.verify, counters, lambda name: consensus.node_info().awaits(name)
-        ),
+        Admission(settings.limits, spec.verify, counters),
         lambda: NodeStatus(
             node=replace(
                 spec.process_status(),
@@ -208,7 +206,7 @@ def _assemble(
             state_machine=machine.status(),
         ),
         counters,
-        lambda: consensus.node_info().to_result(),
+        consensus.node_info().to_message(),
         spec.verify_member,
         settings.raft.timing,
         settings.slow_request_us,

@@ -25,6 +25,7 @@ from dkv_actors.core.messages.messages import (
     AccessChanged,
     Applied,
     FromClient,
+    JoinInfoChanged,
     LeaderChanged,
     LogLine,
     Propose,
@@ -33,6 +34,7 @@ from dkv_actors.core.messages.messages import (
     ReadIndexResponse,
     ReadResponse,
 )
+from dkv_actors.core.principal import ETCD_PORT_PRINCIPAL, Principal
 from dkv_actors.core.timing import Timing
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
@@ -91,6 +93,7 @@ class GatewayHarness:
         *,
         secure: bool = False,
         limits: RequestLimits | None = None,
+        slow_us: int = 0,
     ) -> None:
         self.limits = limits or RequestLimits()
         self.counters = Counters()
@@ -101,9 +104,10 @@ class GatewayHarness:
             self.admission,
             fake_actor_status,
             self.counters,
-            lambda: JOIN_INFO,
+            JoinInfoChanged(JOIN_INFO),
             fake_member_key,
             Timing(),
+            slow_us,
         )
         self.now_us = 1_000_000
         self.wall_ms = 1_700_000_000

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from dkv._ids import ClusterSeed
 from dkv._protocol.results import JoinInfoResult
 from dkv._release import CURRENT_RELEASE
+from dkv_actors.core.messages.messages import JoinInfoChanged
 from dkv_actors.core.raft.core import Raft
 
 UNFINISHED_RESTORE = (
@@ -44,14 +45,11 @@ class NodeInfo(NamedTuple):
         seed = ClusterSeed(info.trust_domain, info.cluster_token, names, info.restore_id)
         return cls(info.node, Stage(info.stage), seed, tuple(info.invited))
 
-    def to_result(self) -> JoinInfoResult:
-        """Convert to the client protocol."""
+    def to_message(self) -> JoinInfoChanged:
+        """Convert to the message from which the gateway answers."""
         level = CURRENT_RELEASE.level
-        return JoinInfoResult(self.name, self.stage.value, *self.seed, self.invited, level)
-
-    def awaits(self, name: str) -> bool:
-        """Return whether the node offers a restored state to this member."""
-        return self.stage is Stage.RESTORED and name in self.seed.names
+        result = JoinInfoResult(self.name, self.stage.value, *self.seed, self.invited, level)
+        return JoinInfoChanged(result, self.seed.names if self.stage is Stage.RESTORED else ())
 
     @property
     def is_member(self) -> bool:

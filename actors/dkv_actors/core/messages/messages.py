@@ -25,6 +25,7 @@ from zlib import crc32
 from msgspec import Meta, Struct
 
 from dkv._limits import INT_MAX, KIB, MAX_SUMMARY_BOUND_BYTES, MAX_SUMMARY_RANGES, MIB
+from dkv._protocol.results import JoinInfoResult
 from dkv._release import BOOTSTRAP_LEVEL
 from dkv_actors.core.messages.entries import Entry, LogPosition
 from dkv_actors.core.messages.payloads import Caller
@@ -335,6 +336,21 @@ class LeaderChanged(LocalMessage, frozen=True):
     waiting_for: tuple[str, ...]
     feature_level: int = BOOTSTRAP_LEVEL
     is_level_stale: bool = False
+
+
+class JoinInfoChanged(LocalMessage, frozen=True):
+    """What this node tells a starting node has changed (`dkv_actors.core.cluster.discovery`).
+
+    The gateway is created with the first of these messages. Each later one precedes the
+    `AdminResponse` to the change that caused it, so an acknowledged change is already visible.
+
+    Attributes:
+        result: The result of the `join_info` operation.
+        awaited_members: The members to which this node offers a restored state.
+    """
+
+    result: JoinInfoResult
+    awaited_members: tuple[str, ...] = ()
 
 
 class LeaderAlive(LocalMessage, frozen=True):

@@ -10,18 +10,11 @@ import pytest
 
 from dkv._limits import MS
 from dkv._protocol.ops import operation
-from dkv_actors.core.counters import Counters
-from dkv_actors.core.messages.messages import Applied, LeaderChanged, Stop
-from dkv_actors.core.timing import Timing
-from dkv_actors.gateway.admission import Admission
-from dkv_actors.gateway.gateway import Gateway
+from dkv_actors.core.messages.messages import Applied, Stop
 from dkv_actors.runtime.process.logger import log_event
 from tests.support.actors.gateway_harness import (
-    JOIN_INFO,
     OK_RESPONSE,
     GatewayHarness,
-    fake_actor_status,
-    fake_member_key,
 )
 from tests.support.actors.node_logging import configure_logging_with_clock
 
@@ -32,20 +25,7 @@ class SlowLogHarness(GatewayHarness):
     """A gateway that logs requests that take more than 100 ms."""
 
     def __init__(self) -> None:
-        super().__init__()
-        counters = Counters()
-        self.gateway = Gateway(
-            "n1",
-            self.limits,
-            Admission(self.limits, None, counters),
-            fake_actor_status,
-            counters,
-            lambda: JOIN_INFO,
-            fake_member_key,
-            Timing(),
-            slow_us=100 * MS,
-        )
-        self.handle(LeaderChanged(1, "n1", True, ()))
+        super().__init__(slow_us=100 * MS)
         self.log_lines.clear()
 
 

@@ -54,6 +54,7 @@ OTHER_MESSAGE_NAMES = {
     "FromClient",
     "LeaderChanged",
     "LeaderAlive",
+    "JoinInfoChanged",
     "Persist",
     "Fetch",
     "AdvanceBase",
