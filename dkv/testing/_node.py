@@ -1,7 +1,7 @@
 """A node without Raft, sockets or a disk.
 
-It runs two of a real node's actors: the gateway and the state machine. This module routes their
-messages and plays the part of the consensus actor, by committing every proposal immediately.
+It runs two of a real node's actors: the gateway and the state machine. This module plays the part
+of the event loop, and that of the consensus actor by committing every proposal immediately.
 """
 
 import os
@@ -34,6 +34,8 @@ from dkv_actors.core.messages.messages import (
     AdminResponse,
     Apply,
     CatchUpTo,
+    CertificatesLoaded,
+    CollectStatus,
     FromClient,
     JoinInfoChanged,
     LeaderAlive,
@@ -41,6 +43,7 @@ from dkv_actors.core.messages.messages import (
     Propose,
     ReadIndex,
     ReadIndexResponse,
+    StatusCollected,
 )
 from dkv_actors.core.messages.payloads import TRUSTED_CALLER, Request, pack_batch
 from dkv_actors.core.timing import Timing
@@ -50,6 +53,7 @@ from dkv_actors.runtime.assembly import no_certificates
 from dkv_actors.state_machine.state_machine import StateMachine
 
 _NAME = "memory"
+_BOOT_ID = 1
 # The connection id that `authenticate` uses. Real connection ids are longer, so none can collide.
 _INTERNAL_CONNECTION = b"own"
 _NO_RAFT = (
@@ -82,24 +86,24 @@ class MemoryNode:
 
     def __init__(self, token: str) -> None:
         store: Any = DictStore()
-        # The cluster id is derived from the CA's key (none here), the token and the member names.
         seed = ClusterSeed(b"", token, (_NAME,))
         counters = Counters()
         self.state = State(store, _LIMITS, seed.cluster_id())
         self.certificates = Certificates(lambda: _now().wall_ms)
         admission = Admission(RequestLimits(), self.certificates.verify, counters)
-        machine = StateMachine(self.state, store, _NAME, 1, Counters())
+        machine = StateMachine(self.state, store, _NAME, _BOOT_ID, Counters())
         self._machine = machine
         gateway = Gateway(
             _NAME,
             RequestLimits(),
             admission,
-            self._status,
+            CertificatesLoaded(),
             counters,
             JoinInfoChanged(JoinInfoResult(_NAME, "bootstrapped", *seed, ())),
             no_certificates,  # Rejects the certificates of joining nodes.
             Timing(),
         )
+        self._gateway = gateway
         self._actors: dict[Any, Gateway | StateMachine] = {
             gateway.name: gateway,
             machine.name: machine,
@@ -144,6 +148,8 @@ class MemoryNode:
                 self.replies.append(ReplyFrame(recipient.routing_id, msg))
             elif recipient in self._actors:
                 self._messages += self._actors[recipient].handle([msg], _now())
+            elif isinstance(msg, CollectStatus):
+                self._messages.append((Local.GATEWAY, StatusCollected(self._status())))
             elif response := self._emulate_consensus(msg):
                 self._messages.append((Local.GATEWAY, response))
 
@@ -194,6 +200,7 @@ class MemoryNode:
         uptime_us = (time.monotonic_ns() - self._started_ns) // 1_000
         return NodeStatus(
             node=ProcessStatus(name=_NAME, pid=os.getpid(), uptime_us=uptime_us),
+            gateway=self._gateway.status(),
             consensus=ConsensusStatus(
                 role="leader",
                 leader=_NAME,
@@ -221,10 +228,11 @@ class MemoryNode:
 
     def _emulate_consensus(self, msg: Any) -> Any:
         """Handle a message for the consensus or log actor. Return any response for the gateway."""
-        # The gateway numbers its batches of requests, and each response repeats that number.
         match msg:
             case Propose():
-                self._append(EntryKind.COMMANDS, pack_batch(_NAME, 1, msg.batch, msg.requests))
+                self._append(
+                    EntryKind.COMMANDS, pack_batch(_NAME, _BOOT_ID, msg.batch, msg.requests)
+                )
             case ReadIndex():
                 return ReadIndexResponse(batch=msg.batch, index=self._last_index)
             case AdminCall():

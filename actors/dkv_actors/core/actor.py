@@ -3,6 +3,8 @@
 One call of `handle` is a turn. In a node the event loop makes these calls, and in tests the
 simulator does. Actors have no sockets, clocks or threads of their own. The time and a seeded
 `Random` are passed in, so equal inputs produce equal outputs.
+
+Actors affect each other only through messages. None holds a reference to another, or to its state.
 """
 
 from typing import Protocol
@@ -16,9 +18,12 @@ from dkv_actors.core.messages.messages import Message
 class Actor(Protocol):
     """What the event loop requires of an actor.
 
+    Whatever else the runtime uses of an actor is in `dkv_actors.runtime.facade.ActorFacade`.
+
     Attributes:
         name: The destination under which the actor receives messages.
-        counters: The actor's statistics, to which the event loop adds turn counts and durations.
+        counters: The actor's statistics. The event loop adds turn counts and durations, and the
+            TCP sockets add what they drop to the counters of the actor that they serve.
     """
 
     name: Local

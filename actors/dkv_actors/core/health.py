@@ -52,6 +52,18 @@ _STALL_MESSAGES = {
 _SPACE_LOW = 1
 
 
+class ReadinessResult(NamedTuple):
+    """The outcome of a probe.
+
+    Attributes:
+        number: The number of the probe.
+        error: Why the read failed, "" if it succeeded, or None while it is in flight.
+    """
+
+    number: int
+    error: str | None
+
+
 def stall_problem(part: str) -> str:
     """Describe a stalled part. A newer node may name one that this version does not know."""
     return _STALL_MESSAGES.get(part, "is stalled; check its log") if part else ""

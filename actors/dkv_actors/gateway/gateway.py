@@ -24,12 +24,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from msgspec.structs import replace
-
 from dkv._errors import Code
 from dkv._limits import MS, NEVER_US, SECOND, RequestLimits
 from dkv._protocol import ops
-from dkv._protocol.status import GatewayStatus, NodeStatus
+from dkv._protocol.status import GatewayStatus
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.messages.address import Instant, Local, Outbox
@@ -38,7 +36,9 @@ from dkv_actors.core.messages.messages import (
     AdminResponse,
     Applied,
     AppliedUpTo,
+    BootstrapBlocked,
     CertificatesLoaded,
+    ClientDisconnected,
     CloseConnections,
     ClusterIdAssigned,
     FromClient,
@@ -52,12 +52,13 @@ from dkv_actors.core.messages.messages import (
     ReadIndexResponse,
     ReadResponse,
     Refused,
+    StatusCollected,
     Stop,
     Stopped,
     TailResponse,
     WatchPush,
 )
-from dkv_actors.core.principal import KeyHolder, Principal
+from dkv_actors.core.principal import KeyHolder
 from dkv_actors.core.timing import Timing
 from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.gateway.admission import Admission, RejectedRequest
@@ -109,7 +110,7 @@ class Gateway:
         node: This node's name.
         limits: This node's size limits, which clients can query.
         admission: Authenticates and validates requests.
-        get_node_status: Returns the status of the node and of its other actors.
+        certificates: The contents of the certificate files at startup.
         counters: The gateway's event counters.
         join_info: The answer to `join_info`, until consensus sends a newer one.
         verify_member: Verifies a member's certificate and returns its key.
@@ -121,8 +122,6 @@ class Gateway:
         unsent: The replies that clients have not read yet. The socket layer updates the counts.
         stats: The request statistics.
         readiness: The probe behind `/readyz`.
-        on_certificate: Called with the routing id, the principal and the certificate's text when a
-            client with an authenticated key presents a certificate. The text is unverified.
     """
 
     name = Local.GATEWAY
@@ -132,7 +131,7 @@ class Gateway:
         node: str,
         limits: RequestLimits,
         admission: Admission,
-        get_node_status: Callable[[], NodeStatus],
+        certificates: CertificatesLoaded,
         counters: Counters,
         join_info: JoinInfoChanged,
         verify_member: MemberVerifier,
@@ -145,10 +144,8 @@ class Gateway:
         unsent = UnsentResponses()
         self.unsent = unsent
         self.readiness = ReadinessProbe()
-        self.on_certificate: Callable[[bytes, Principal, bytes], None] | None = None
         self._node = node
         self._admission = admission
-        self._get_node_status = get_node_status
 
         context = GatewayContext(timing)
         tracker = RequestTracker()
@@ -172,8 +169,8 @@ class Gateway:
             unsent,
             limits,
             join_info,
-            self._collect_status,
         )
+        self._local_requests.set_server_certificate(certificates.server)
         self._capacity = Capacity(context, self._availability, admission, tracker.limiter)
         self._authorization = Authorization(context, admission, replies, audit, self._reads)
         self._notices = ProgressNotices(context, replies)
@@ -182,7 +179,7 @@ class Gateway:
         # What `_handle_leader_alive` has noted at earlier heartbeats.
         self._last_batch_before_heartbeat = 0
         self._target_index = 0
-        self._closed_clients: deque[bytes] = deque()
+        self._closed_clients: set[bytes] = set()
         self._disconnects: deque[_ScheduledDisconnect] = deque()
         self._next_connection_check_us = 0
         self._next_unsent_refresh_us = 0
@@ -197,6 +194,7 @@ class Gateway:
             ClusterIdAssigned: self._local_requests.handle_identified,
             AppliedUpTo: self._local_requests.handle_applied_up_to,
             TailResponse: self._local_requests.handle_tail_response,
+            StatusCollected: self._local_requests.handle_status,
             PeerList: self._local_requests.handle_peer_list,
             JoinInfoChanged: self._local_requests.handle_join_info,
             ProposalsLost: self._writes.handle_lost,
@@ -204,7 +202,9 @@ class Gateway:
             LeaderChanged: self._handle_leader_changed,
             LeaderAlive: self._handle_leader_alive,
             AccessChanged: self._handle_access_changed,
-            CertificatesLoaded: self.load_certificates,
+            CertificatesLoaded: self._handle_certificates_loaded,
+            ClientDisconnected: self._handle_client_disconnected,
+            BootstrapBlocked: self._handle_bootstrap_blocked,
             Installed: self._handle_snapshot_installed,
             Probe: self._handle_probe,
             Stop: self._handle_stop,
@@ -226,16 +226,6 @@ class Gateway:
         # Admins have no limit of their own.
         name = "" if self._admission.is_admin(principal) else principal.name
         return KeyHolder(name, principal.is_node)
-
-    def load_certificates(self, msg: CertificatesLoaded) -> None:
-        """Present the new server certificate, and disconnect the clients of retired CAs."""
-        self._local_requests.set_server_certificate(msg.server)
-        if user_ids := self._admission.evict_untrusted(msg.client_authorities):
-            self._context.outbox.append((Local.EVENT_LOOP, CloseConnections(user_ids)))
-
-    def notify_connection_closed(self, client: bytes) -> None:
-        """Schedule the requests of a closed connection to be dropped. Thread-safe."""
-        self._closed_clients.append(client)
 
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
         """Process a batch of messages and all due timers, and return the messages to send."""
@@ -296,13 +286,6 @@ class Gateway:
             counters=self.counters.as_dict(),
         )
 
-    def set_bootstrap_wait_reason(self, reason: str) -> None:
-        """Tell clients, probes and the log what keeps the bootstrap from finishing. Thread-safe."""
-        self._availability.bootstrap_wait_reason = reason
-
-    def _collect_status(self) -> NodeStatus:
-        return replace(self._get_node_status(), gateway=self.status())
-
     # -- The route ---------------------------------------------------------------------------------
     def _route(self, msg: FromClient) -> int:
         """Take a client's message through the stages, and return the cost to charge its sender."""
@@ -344,8 +327,6 @@ class Gateway:
         elif request.kind.route == "leader":
             self._leader_requests.add(request)
         else:
-            if isinstance(request.op, ops.Authenticate) and self.on_certificate is not None:
-                self.on_certificate(request.client, request.principal, request.op.certificate)
             self._local_requests.add(request)
 
     # -- Timers. A method that returns an int returns when it must be called again. ----------------
@@ -359,15 +340,15 @@ class Gateway:
         if now_us < self._next_connection_check_us:
             return self._next_connection_check_us
         self._next_connection_check_us = now_us + RECHECK_INTERVAL_US
-        if clients := {self._closed_clients.popleft() for _ in range(len(self._closed_clients))}:
-            self._intake.drop_clients(clients)
-            self._reads.drop_clients(clients)
-            self._writes.drop_clients(clients)
-            self._watches.drop_clients(clients)
-            self._local_requests.drop_clients(clients)
-            self._tracker.drop_clients(clients)
-            for client in clients:
-                self.unsent.drop(client)
+        clients, self._closed_clients = self._closed_clients, set()
+        self._intake.drop_clients(clients)
+        self._reads.drop_clients(clients)
+        self._writes.drop_clients(clients)
+        self._watches.drop_clients(clients)
+        self._local_requests.drop_clients(clients)
+        self._tracker.drop_clients(clients)
+        for client in clients:
+            self.unsent.drop(client)
         return NEVER_US
 
     def _refresh_unsent(self) -> int:
@@ -469,6 +450,18 @@ class Gateway:
         if user_ids := self._admission.update_access(access):
             due_us = self._context.now.us + REVOKED_GRACE_US
             self._disconnects.append(_ScheduledDisconnect(due_us, user_ids))
+
+    def _handle_certificates_loaded(self, msg: CertificatesLoaded) -> None:
+        """Present the new server certificate, and disconnect the clients of retired CAs."""
+        self._local_requests.set_server_certificate(msg.server)
+        if user_ids := self._admission.evict_untrusted(msg.client_authorities):
+            self._context.outbox.append((Local.EVENT_LOOP, CloseConnections(user_ids)))
+
+    def _handle_client_disconnected(self, msg: ClientDisconnected) -> None:
+        self._closed_clients.add(msg.client)
+
+    def _handle_bootstrap_blocked(self, msg: BootstrapBlocked) -> None:
+        self._availability.bootstrap_wait_reason = msg.reason
 
     def _handle_probe(self, msg: Probe) -> None:
         rejection = self._context.shutdown_rejection or self._availability.rejection

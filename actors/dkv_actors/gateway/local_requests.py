@@ -4,6 +4,9 @@
 connection with a certificate, and returns the client's identity. `tail` is a long poll for newly
 applied log entries. Polls wait here until the state machine reports a new entry. They then query it
 one at a time, because describing entries is expensive.
+
+Replies to `status` and `tail` describe the other actors too, so they wait for the event loop to
+collect the node's status.
 """
 
 from collections.abc import Callable
@@ -20,14 +23,17 @@ from dkv._protocol.results import AuthenticateResult, JoinInfoResult, TailResult
 from dkv._protocol.status import ClusterInfo, MemberInfo, NodeStatus, redact_clients, redact_status
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.limits import WATCH_MARGIN_MS
-from dkv_actors.core.messages.address import STATE_MACHINE
+from dkv_actors.core.messages.address import STATE_MACHINE, Local
 from dkv_actors.core.messages.messages import (
     AppliedUpTo,
     AwaitApplied,
+    CertificatePresented,
     ClusterIdAssigned,
+    CollectStatus,
     JoinInfoChanged,
     MemberAddress,
     PeerList,
+    StatusCollected,
     TailQuery,
     TailResponse,
 )
@@ -47,8 +53,6 @@ class _TailPoll(NamedTuple):
 class LocalRequests:
     """Handles the operations that the gateway serves itself.
 
-    The callback `get_status` returns the result of the `status` operation.
-
     Attributes:
         peer_list: The latest list of members from the consensus actor.
         due_us: The latest time to call `flush`. Unless it is NEVER_US, `flush` must also be called
@@ -65,7 +69,6 @@ class LocalRequests:
         unsent: UnsentResponses,
         limits: RequestLimits,
         join_info: JoinInfoChanged,
-        get_status: Callable[[], NodeStatus],
     ) -> None:
         self.peer_list = PeerList(())
         self.due_us = NEVER_US
@@ -76,20 +79,21 @@ class LocalRequests:
         self._admission = admission
         self._unsent = unsent
         self._limits = limits
-        self._get_status = get_status
         self._server_certificate = b""
         self.cluster_id = b""  # Empty until the state machine reports the id.
         # Responses that are the same for every client, by operation name. `flush` clears them.
         self._response_cache: dict[str, bytes] = {}
         self._tail_polls: dict[PendingOperation, _TailPoll] = {}
         self._queried_tail: PendingOperation | None = None  # The poll whose query is in flight.
+        self._tail_response: TailResponse | None = None  # Its response, until the status arrives.
         self._applied_index = 0  # As last reported by the state machine.
         self._awaited_index: int | None = None  # The index of the outstanding `AwaitApplied`.
         self._status_requests: list[PendingOperation] = []
+        self._is_collecting_status = False
         self.handle_join_info(join_info)
 
     def add(self, request: PendingOperation) -> None:
-        """Reply to a request, or queue it for `flush`."""
+        """Reply to a request, or queue it until its result is known."""
         self.due_us = 0
         principal = request.principal
         match request.op:
@@ -98,9 +102,13 @@ class LocalRequests:
                 # Otherwise one message could queue an unlimited number of `status` operations.
                 self._tracker.open(request)
                 self._status_requests.append(request)
+                self._collect_status()
             case ops.Tail():
                 self._add_tail(request, request.op)
-            case ops.Authenticate():
+            case ops.Authenticate(certificate=certificate):
+                if not principal.is_node:
+                    msg = CertificatePresented(request.client, principal.key, certificate)
+                    self._context.outbox.append((Local.EVENT_LOOP, msg))
                 role = principal.role.label
                 result = AuthenticateResult(
                     principal.name, role, principal.not_after, self._server_certificate
@@ -119,10 +127,8 @@ class LocalRequests:
                 self._reply_from_cache(request, self._build_members_result)
 
     def flush(self) -> None:
-        """Reply to all `status` requests, and send the query of the oldest ready `tail` poll."""
+        """Forget the cached responses, and send the query of the oldest ready `tail` poll."""
         self._response_cache.clear()
-        if self._status_requests:
-            self._complete_status_requests()
         self._check_tails()
 
     def drop_clients(self, clients: set[bytes]) -> None:
@@ -154,6 +160,19 @@ class LocalRequests:
         """Store the answer to `join_info`, and who may ask for it despite a revocation."""
         self._join_info = msg.result
         self._admission.awaited_members = msg.awaited_members
+
+    def handle_status(self, msg: StatusCollected) -> None:
+        """Complete all requests that are waiting for the node's status."""
+        self._is_collecting_status = False
+        if self._tail_response is not None:
+            self._complete_tail(self._tail_response, msg.status)
+        self._complete_status_requests(msg.status)
+
+    def _collect_status(self) -> None:
+        # A status that is already on its way is new enough (see `StatusCollected`).
+        if not self._is_collecting_status:
+            self._is_collecting_status = True
+            self._context.outbox.append((Local.EVENT_LOOP, CollectStatus()))
 
     # -- Tailing the log ---------------------------------------------------------------------------
     def _add_tail(self, request: PendingOperation, op: ops.Tail) -> None:
@@ -210,16 +229,21 @@ class LocalRequests:
                 self._tail_polls[request] = _TailPoll(query, poll.wait_until_us)
 
     def handle_tail_response(self, msg: TailResponse) -> None:
+        """Keep the response to the query that was in flight, and request the node's status."""
+        self._applied_index = msg.applied_index
+        self._tail_response = msg
+        self._collect_status()
+
+    def _complete_tail(self, msg: TailResponse, status: NodeStatus) -> None:
         """Complete the poll whose query was in flight, unless it has failed in the meantime."""
         request = self._queried_tail
         self._queried_tail = None
-        self._applied_index = msg.applied_index
+        self._tail_response = None
         if request is None or self._tail_polls.pop(request, None) is None:
             return
         if reason := self._admission.denial_reason(request):
             self._replies.fail(request, Code.DENIED, reason)
             return
-        status = self._get_status()
         page = TailResult(
             items=unpack(msg.items),
             after=msg.after,
@@ -236,8 +260,7 @@ class LocalRequests:
         self._replies.complete(request, pack_response(status.state_machine.revision, (page,)))
 
     # -- Status and members. docs/protocol.md specifies the results. -------------------------------
-    def _complete_status_requests(self) -> None:
-        status = self._get_status()
+    def _complete_status_requests(self, status: NodeStatus) -> None:
         access = self._admission.access
         status.node.certificates = [
             cert

@@ -5,13 +5,11 @@ and this node's state machine responds. Only the latest probe counts. The HTTP s
 the probe is responsible for timing it out.
 """
 
-from typing import NamedTuple
-
 from dkv._errors import RULES
 from dkv._limits import SECOND
 from dkv._packing import pack
 from dkv._protocol import ops
-from dkv_actors.core.health import PROBE_KEY
+from dkv_actors.core.health import PROBE_KEY, ReadinessResult
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import (
     ClientRead,
@@ -29,18 +27,6 @@ from dkv_actors.gateway.requests import Rejection
 
 _READ_TTL_US = 5 * SECOND
 _PACKED_GET = pack((ops.Get(PROBE_KEY).to_wire(),))
-
-
-class ReadinessResult(NamedTuple):
-    """The outcome of a probe.
-
-    Attributes:
-        number: The number of the probe.
-        error: Why the read failed, "" if it succeeded, or None while it is in flight.
-    """
-
-    number: int
-    error: str | None
 
 
 class ReadinessProbe:

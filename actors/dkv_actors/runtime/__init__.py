@@ -1,4 +1,5 @@
 """Runs the actors in a real process, with sockets, files, threads and a clock.
 
-`assembly` builds the actors from a data directory, and `process.node` starts and stops everything.
+`assembly` builds the actors from a data directory, and `facade` is the only way to reach them
+afterwards. `process.node` starts and stops everything.
 """

@@ -5,17 +5,13 @@ cluster's identity (`ClusterSeed`). An existing directory is verified first. Its
 the state machine's store, and with the watermark.
 """
 
-from collections.abc import Callable
 from random import Random
 from typing import NamedTuple
-
-from msgspec.structs import replace
 
 from dkv._errors import Code, ExitCode, FatalError, Misconfigured
 from dkv._ids import ClusterSeed, generate_id
 from dkv._limits import INT_MAX
 from dkv._protocol.errors import InvalidRequestError
-from dkv._protocol.status import NodeStatus, ProcessStatus
 from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.core.cluster.identity import ClusterIdentity
 from dkv_actors.core.cluster.key_rotation import CertificateChecks
@@ -60,7 +56,6 @@ class NodeSpec(NamedTuple):
         seed: The identity of the cluster that a new data directory will belong to.
         peer_list: The members' addresses, as known at startup.
         join_config: The cluster's configuration, if this node has just joined it.
-        process_status: Returns the process's part of the response to `status`.
         verify: Verifies a client's certificate. None in insecure mode.
         verify_member: Verifies a member's certificate and returns its key.
         certificates: The contents of the certificate files at startup.
@@ -74,7 +69,6 @@ class NodeSpec(NamedTuple):
     seed: ClusterSeed
     peer_list: PeerList
     join_config: Configuration | None = None
-    process_status: Callable[[], ProcessStatus] = ProcessStatus
     verify: Verifier | None = None
     verify_member: MemberVerifier = no_certificates
     certificates: CertificatesLoaded = CertificatesLoaded()
@@ -86,6 +80,8 @@ class NodeSpec(NamedTuple):
 
 class Actors(NamedTuple):
     """The four actors, and the identity of their node.
+
+    No actor refers to another. A running node uses them only through `ActorFacade`.
 
     Attributes:
         consensus: Runs Raft.
@@ -155,7 +151,6 @@ def _assemble(
     cluster_id = recovered.seed.cluster_id()
     directory = str(settings.data_dir)
     identity = ClusterIdentity(recovered.seed, cluster_id, hard_state.genesis_checksum, directory)
-    # `recovered.start` is the persisted state from which Raft resumes.
     raft = Raft(recovered.start, boot_id, settings.raft, rng)
     consensus = Consensus(
         raft,
@@ -173,12 +168,11 @@ def _assemble(
         recovered.hard_state,
         recovered.watermark,
         recovered.last,
-        recovered.recent,  # The positions of the entries after the watermark.
+        recovered.recent,
         recovered.config_indexes,
         Counters(),
     )
     state = State(store, spec.state_limits, cluster_id, cache_bytes=spec.cache_bytes)
-    # `settings.policy` configures auto-compaction and the storage quota.
     machine = StateMachine(
         state,
         stores,
@@ -194,24 +188,13 @@ def _assemble(
         settings.name,
         settings.limits,
         Admission(settings.limits, spec.verify, counters),
-        lambda: NodeStatus(
-            node=replace(
-                spec.process_status(),
-                name=settings.name,
-                cluster_name=recovered.seed.token,
-                settings=settings.shared_options(),
-            ),
-            consensus=consensus.status(),
-            log=log.status(),
-            state_machine=machine.status(),
-        ),
+        spec.certificates,
         counters,
         consensus.node_info().to_message(),
         spec.verify_member,
         settings.raft.timing,
         settings.slow_request_us,
     )
-    gateway.load_certificates(spec.certificates)
     return Actors(consensus, log, machine, gateway, boot_id, hard_state.disk_id, recovered.seed)
 
 

@@ -13,7 +13,8 @@ from typing import Any
 from dkv._limits import MS, SECOND
 from dkv_actors.core.cluster import discovery
 from dkv_actors.core.cluster.discovery import Adopt, JoinCluster, NodeInfo, Stage, Wait
-from dkv_actors.core.messages.messages import Apply
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import Apply, BootstrapBlocked
 from dkv_actors.runtime.storage.start_checks import read_seed
 from tests.support.protocol.results import parse_list
 from tests.support.simulator.backups import restore_node, restore_world, take_backup
@@ -114,8 +115,8 @@ class InterruptedRestore:
             self._poll(name, answer_rate=0.7)
 
     def _info(self, name: str) -> NodeInfo:
-        if actors := self.world.nodes[name].actors:
-            return actors.consensus.node_info()
+        if self.world.is_running(name):
+            return self.world.nodes[name].facade.node_info()
         stage = Stage.UNFINISHED if name in self._unfinished else Stage.EMPTY
         return NodeInfo(name, stage, self._configured_seed)
 
@@ -136,7 +137,7 @@ class InterruptedRestore:
                 assert name not in self._unfinished, f"{name} hides its failed restore"
                 world.start_node(name, node.spec._replace(seed=decision.seed))
         elif isinstance(decision, Wait):
-            node.actors.gateway.set_bootstrap_wait_reason(decision.reason)
+            world.deliver(name, Local.GATEWAY, BootstrapBlocked(decision.reason))
         else:
             assert me.stage is Stage.EMPTY, f"{name} drops data"
             world.wipe(name)

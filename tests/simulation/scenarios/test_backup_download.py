@@ -206,9 +206,7 @@ def closed_connection_ends_its_backup(seed: int) -> None:
     world.call_many("n1", *[("put", b"k", b"v")] * 3)
     SnapshotDownload(connect(world))
     world.call("n1", "compact")
-    actors = world.nodes["n1"].actors
-    assert actors
-    actors.gateway.notify_connection_closed(b"client")
+    world.close_client_connection("n1", b"client")
     world.run(2 * SECOND)
     assert is_purged(world), "a closed connection keeps compacted versions"
 

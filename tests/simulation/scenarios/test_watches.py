@@ -14,7 +14,12 @@ from dkv._protocol.ops import operation
 from dkv._protocol.ranges import end_of_prefix
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.limits import MAX_WATCHES_PER_CONNECTION
-from dkv_actors.core.messages.messages import DiskPressure, LeaderAlive, ReadResponse
+from dkv_actors.core.messages.messages import (
+    ClientDisconnected,
+    DiskPressure,
+    LeaderAlive,
+    ReadResponse,
+)
 from tests.simulation.scenarios.helpers import SHORT_LOG, is_purged, put_values
 from tests.support.actors.gateway_harness import GatewayHarness
 from tests.support.actors.pipes import Pipe
@@ -228,8 +233,7 @@ def test_polls_are_limited_and_dropped_with_their_connection() -> None:
     harness.send(op, client=b"another")
     harness.send(("put", b"k", b"v"))
     assert harness.codes() == ["busy"]
-    harness.gateway.notify_connection_closed(b"c1")
-    harness.handle()
+    harness.handle(ClientDisconnected(b"c1"))
     # The cleanup is incremental, so that it does not block the gateway.
     assert len(harness.gateway._watches.polls) > MAX_WATCHES_PER_CONNECTION // 2
     # A deadline of 0 means that the gateway has more work to do immediately.

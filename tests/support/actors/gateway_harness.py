@@ -24,6 +24,9 @@ from dkv_actors.core.messages.codec import decode_batch, encode_batch
 from dkv_actors.core.messages.messages import (
     AccessChanged,
     Applied,
+    CertificatePresented,
+    CertificatesLoaded,
+    CollectStatus,
     FromClient,
     JoinInfoChanged,
     LeaderChanged,
@@ -33,6 +36,7 @@ from dkv_actors.core.messages.messages import (
     ReadIndex,
     ReadIndexResponse,
     ReadResponse,
+    StatusCollected,
 )
 from dkv_actors.core.principal import ETCD_PORT_PRINCIPAL, Principal
 from dkv_actors.core.timing import Timing
@@ -79,12 +83,6 @@ class ClientResponse(NamedTuple):
     outcome: Outcome
 
 
-def fake_actor_status() -> NodeStatus:
-    return NodeStatus(
-        node=ProcessStatus(name="n1"), consensus=ConsensusStatus(role="leader", leader="n1", term=1)
-    )
-
-
 class GatewayHarness:
     """The gateway of node n1, which starts as the leader."""
 
@@ -102,7 +100,7 @@ class GatewayHarness:
             "n1",
             self.limits,
             self.admission,
-            fake_actor_status,
+            CertificatesLoaded(),
             self.counters,
             JoinInfoChanged(JOIN_INFO),
             fake_member_key,
@@ -113,6 +111,7 @@ class GatewayHarness:
         self.wall_ms = 1_700_000_000
         self.actor_messages: list[Any] = []  # Sent to the other actors.
         self.log_lines: list[LogLine] = []
+        self.presented: list[CertificatePresented] = []
         self.responses: list[ClientResponse] = []
         self.frames: list[tuple[bytes, bytes]] = []  # The raw replies, as (client, frame).
         self._last_request_id = 0
@@ -120,6 +119,8 @@ class GatewayHarness:
         self.handle(AccessChanged(NO_RULES.pack()))
 
     def handle(self, *messages: Any) -> None:
+        """Give the gateway a turn, and another one if it asks for the status."""
+        needs_status = False
         for destination, msg in self.gateway.handle(
             list(messages), Instant(self.now_us, self.wall_ms)
         ):
@@ -132,11 +133,22 @@ class GatewayHarness:
                 ]
             elif isinstance(msg, LogLine):
                 self.log_lines.append(msg)
+            elif isinstance(msg, CertificatePresented):
+                self.presented.append(msg)
+            elif isinstance(msg, CollectStatus):
+                needs_status = True
             else:
                 assert isinstance(destination, Local)
                 assert not isinstance(msg, bytes)
                 # As in a real node, decoding checks the type of every field.
                 self.actor_messages += decode_batch(encode_batch([msg]))
+        if needs_status:
+            status = NodeStatus(
+                node=ProcessStatus(name="n1"),
+                gateway=self.gateway.status(),
+                consensus=ConsensusStatus(role="leader", leader="n1", term=1),
+            )
+            self.handle(StatusCollected(status))
 
     def set_leader(self, leader: str, term: int = 1) -> None:
         self.handle(LeaderChanged(term, leader, True, (), CURRENT_RELEASE.level))

@@ -33,6 +33,7 @@ from dkv._limits import MS, NEVER_US, SECOND, RequestLimits
 from dkv._protocol.frames import pack_message
 from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
+from dkv._protocol.status import ProcessStatus
 from dkv_actors.core.cluster.key_rotation import CertificateChecks
 from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
 from dkv_actors.core.limits import READ_CACHE_BYTES, StateLimits
@@ -43,6 +44,8 @@ from dkv_actors.core.messages.messages import (
     AdminResponse,
     Apply,
     CertificatesLoaded,
+    ClientDisconnected,
+    CollectStatus,
     FromClient,
     FromPeer,
     LogLine,
@@ -55,6 +58,7 @@ from dkv_actors.core.messages.messages import (
     ProbePeer,
     Propose,
     StateCommitted,
+    StatusCollected,
     Stop,
     Stopped,
 )
@@ -62,6 +66,7 @@ from dkv_actors.core.raft.roles import Leader
 from dkv_actors.core.raft.settings import RETENTION, LogRetention, RaftSettings
 from dkv_actors.core.timing import Timing
 from dkv_actors.runtime.assembly import Actors, NodeSpec, assemble
+from dkv_actors.runtime.facade import ActorFacade
 from dkv_actors.runtime.settings import Settings
 from tests.support.protocol.outcome import Outcome, parse_outcomes
 from tests.support.simulator.admin import (
@@ -156,6 +161,12 @@ class Node:
         return self.own_certificate.certificate
 
     @property
+    def facade(self) -> ActorFacade:
+        """What the runtime of a real node may use of the actors."""
+        assert self.actors is not None
+        return ActorFacade(self.actors, self.spec.settings)
+
+    @property
     def raft(self) -> Any:
         return self.actors.consensus._raft  # type: ignore[union-attr]
 
@@ -200,7 +211,6 @@ class World(AdminMixin, Network):
         self.timing = timing or Timing()
         peer_list = PeerList(tuple(MemberAddress(n, f"{n}:2380", f"{n}:3000") for n in self.names))
         certificates = CertificatesLoaded(tuple(map(fake_member_certificate, self.names)))
-        # A `ClusterSeed` determines the cluster id: the trust domain, token and initial members.
         cluster_seed = ClusterSeed(b"", token, self.names)
         raft = RaftSettings(self.timing, retention, max_append_bytes=append_bytes)
         self.nodes = {
@@ -292,7 +302,6 @@ class World(AdminMixin, Network):
             node.actors = node.assemble(
                 node.spec,
                 MemoryLogStore(disk),
-                # The watermark records the log's position, to detect lost entries.
                 MemoryWatermarkStore(disk),
                 MemoryDiskSpace(disk),
                 MemoryStores(disk, partial(self._schedule_commit, node, node.incarnation)),
@@ -497,7 +506,7 @@ class World(AdminMixin, Network):
         if runner.synced_file:
             node.disk.begin_turn(runner.synced_file)
             node.disk.sync_us = self.random_int(*node.sync_us) + node.stall_us
-            is_inline = node.syncs_inline and not runner.actor.may_be_slow(batch, now.us)
+            is_inline = node.syncs_inline and not node.facade.log_may_be_slow(batch, now.us)
         try:
             outbox = runner.actor.handle(batch, runner.now)
         except FatalError as error:
@@ -575,6 +584,9 @@ class World(AdminMixin, Network):
                 node.stopped.add(msg.actor)
             elif isinstance(msg, LogLine):
                 node.log_lines.append(msg)
+            elif isinstance(msg, CollectStatus):
+                status = node.facade.status(ProcessStatus())
+                self._dispatch(node, [(Local.GATEWAY, StatusCollected(status))])
             elif isinstance(msg, ProbePeer):
                 self.after(self.random_int(*self.delay_us), partial(self._probe, node.name, msg))
             elif isinstance(msg, PeerList):
@@ -672,10 +684,7 @@ class World(AdminMixin, Network):
 
     def close_client_connection(self, name: str, routing_id: bytes) -> None:
         """Tell a node that a client's connection has closed."""
-        node = self.nodes[name]
-        if node.actors is not None:
-            node.actors.gateway.notify_connection_closed(routing_id)
-            self._wake(node, node.runners[Local.GATEWAY], self.now_us)
+        self.deliver(name, Local.GATEWAY, ClientDisconnected(routing_id))
 
     def on_outcomes(self, request_id: int, count: int, callback: OutcomesCallback) -> None:
         """Register a callback for when all `count` outcomes of a request have arrived."""

@@ -45,11 +45,15 @@ class NodeInfo(NamedTuple):
         seed = ClusterSeed(info.trust_domain, info.cluster_token, names, info.restore_id)
         return cls(info.node, Stage(info.stage), seed, tuple(info.invited))
 
+    def to_result(self) -> JoinInfoResult:
+        """Convert to the client protocol."""
+        level = CURRENT_RELEASE.level
+        return JoinInfoResult(self.name, self.stage.value, *self.seed, self.invited, level)
+
     def to_message(self) -> JoinInfoChanged:
         """Convert to the message from which the gateway answers."""
-        level = CURRENT_RELEASE.level
-        result = JoinInfoResult(self.name, self.stage.value, *self.seed, self.invited, level)
-        return JoinInfoChanged(result, self.seed.names if self.stage is Stage.RESTORED else ())
+        awaited_members = self.seed.names if self.stage is Stage.RESTORED else ()
+        return JoinInfoChanged(self.to_result(), awaited_members)
 
     @property
     def is_member(self) -> bool:

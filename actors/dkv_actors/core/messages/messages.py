@@ -26,6 +26,7 @@ from msgspec import Meta, Struct
 
 from dkv._limits import INT_MAX, KIB, MAX_SUMMARY_BOUND_BYTES, MAX_SUMMARY_RANGES, MIB
 from dkv._protocol.results import JoinInfoResult
+from dkv._protocol.status import NodeStatus
 from dkv._release import BOOTSTRAP_LEVEL
 from dkv_actors.core.messages.entries import Entry, LogPosition
 from dkv_actors.core.messages.payloads import Caller
@@ -212,6 +213,27 @@ class FromClient(LocalMessage, frozen=True):
     user_id: str
     frame: bytes
     address: str = ""
+
+
+class ClientDisconnected(LocalMessage, frozen=True):
+    """The client connection with this routing id has closed. No `FromClient` of it follows."""
+
+    client: bytes
+
+
+class CertificatePresented(LocalMessage, frozen=True):
+    """Tells the event loop which certificate a client uses, for the status and expiry warnings.
+
+    Attributes:
+        client: The routing id of the connection.
+        key: The connection's public key, which the gateway has authenticated.
+        certificate: The text that the client has sent. It is unverified, because the key may have
+            been authenticated earlier, with another certificate.
+    """
+
+    client: bytes
+    key: bytes
+    certificate: bytes
 
 
 class CloseConnections(LocalMessage, frozen=True):
@@ -793,6 +815,25 @@ class CertificatesLoaded(LocalMessage, frozen=True):
     nodes: tuple[MemberCertificate, ...] = ()
     server: bytes = b""
     client_authorities: tuple[bytes, ...] = ()
+
+
+class CollectStatus(LocalMessage, frozen=True):
+    """Make the event loop reply to the gateway with `StatusCollected`.
+
+    The loop reads each actor's `status()` itself, so it replies even while an actor is stuck.
+    """
+
+
+class StatusCollected(LocalMessage, frozen=True):
+    """The node's status, which is newer than every message that the gateway has received before."""
+
+    status: NodeStatus
+
+
+class BootstrapBlocked(LocalMessage, frozen=True):
+    """Tells the gateway why the bootstrap cannot finish. An empty reason withdraws the last one."""
+
+    reason: str
 
 
 class Probe(LocalMessage, frozen=True):

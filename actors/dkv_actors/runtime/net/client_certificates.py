@@ -16,7 +16,7 @@ from dkv._security.certificate import Certificate, fingerprint, read_certificate
 from dkv._security.errors import CertificateError
 from dkv._security.trust_file import Trust
 from dkv_actors.core.limits import MAX_CONNECTIONS
-from dkv_actors.core.principal import Principal
+from dkv_actors.core.messages.messages import CertificatePresented
 from dkv_actors.runtime.net.certificate_usage import RecentClients, UsageReport
 
 
@@ -39,16 +39,16 @@ class ClientCertificates:
         self._has_new_certificate = False
         self._refresh_lock = threading.Lock()
 
-    def record(self, routing_id: bytes, principal: Principal, text: bytes) -> None:
+    def record(self, msg: CertificatePresented) -> None:
         """Remember the certificate that an authenticated connection has presented."""
         trust = self._get_trust()
         # The size limit applies if the main thread hangs, and stops removing closed connections.
-        if trust is None or principal.is_node or len(self._by_connection) > 2 * MAX_CONNECTIONS:
+        if trust is None or len(self._by_connection) > 2 * MAX_CONNECTIONS:
             return
-        certificate = read_if_trusted(text, trust)
-        if certificate is not None and certificate.curve_key == principal.key:
+        certificate = read_if_trusted(msg.certificate, trust)
+        if certificate is not None and certificate.curve_key == msg.key:
             info = describe_certificate("client", certificate)
-            self._by_connection[routing_id] = info
+            self._by_connection[msg.client] = info
             if info not in self._recent:
                 self._has_new_certificate = True
 

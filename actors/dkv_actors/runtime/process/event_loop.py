@@ -25,6 +25,7 @@ from typing import Any
 from zmq.backend import zmq_poll
 
 from dkv._limits import MIB, MS, NEVER_US, SECOND
+from dkv._protocol.status import NodeStatus
 from dkv_actors.core.actor import Actor
 from dkv_actors.core.health import EVENT_LOOP, VITAL_PARTS
 from dkv_actors.core.messages.address import (
@@ -38,16 +39,20 @@ from dkv_actors.core.messages.address import (
     PeerConnection,
 )
 from dkv_actors.core.messages.messages import (
+    CertificatePresented,
+    ClientDisconnected,
     CloseConnections,
+    CollectStatus,
     FromPeer,
     Message,
     PeerDisconnected,
     PeerList,
     ProbePeer,
     StallChanged,
+    StatusCollected,
     Stopped,
 )
-from dkv_actors.runtime.assembly import Actors
+from dkv_actors.runtime.facade import ActorFacade
 from dkv_actors.runtime.net.mailbox import POLLIN, Context, Mailbox, ReadLimit
 from dkv_actors.runtime.net.peer_links import PeerLinks
 from dkv_actors.runtime.net.sockets import ClientPort, PeerPort
@@ -91,6 +96,8 @@ class EventLoop:
         links: The outgoing connections to other members.
         report: Receives the messages for the node's main thread. It is called on the loop's thread
             and on the background thread. After an `ActorFailed` it must make the node exit.
+        collect_status: Returns the node's status. It is called on the loop's thread.
+        record_certificate: Receives the certificates that clients present, on the loop's thread.
 
     Attributes:
         watchdog: Detects stalls of the loop, and of any other parts of the node that are registered
@@ -102,17 +109,21 @@ class EventLoop:
         self,
         node: str,
         context: Context,
-        actors: Actors,
+        actors: ActorFacade,
         peers: PeerPort,
         clients: ClientPort,
         links: PeerLinks,
         report: Callable[[Message | ActorFailed], None],
+        collect_status: Callable[[], NodeStatus],
+        record_certificate: Callable[[CertificatePresented], None],
     ) -> None:
         self._node = node
         self._peers = peers
         self._clients = clients
         self._links = links
         self._report = report
+        self._collect_status = collect_status
+        self._record_certificate = record_certificate
         self._consensus = _ActorSlot(actors.consensus, context)
         self._log = _ActorSlot(actors.log, context)
         self._machine = _ActorSlot(actors.state_machine, context)
@@ -121,10 +132,10 @@ class EventLoop:
         self._slots: dict[Destination, _ActorSlot] = {slot.actor.name: slot for slot in slots}
         self._turn_order = slots * 2
         self._waker = Waker()
-        self._log_may_be_slow = actors.log.may_be_slow
+        self._log_may_be_slow = actors.log_may_be_slow
         self._background_batches: SimpleQueue[list[Message] | None] = SimpleQueue()
         self._background_results: deque[Outbox] = deque()
-        self._disconnects: deque[PeerDisconnected] = deque()
+        self._disconnects: deque[tuple[_ActorSlot, Message]] = deque()
         self._reported_stall = ""
         self._watchdog_due_us = 0
         self.watchdog = Watchdog()
@@ -138,7 +149,12 @@ class EventLoop:
 
     def notify_peer_disconnected(self, routing_id: bytes) -> None:
         """Tell consensus that a peer connection was lost. Safe on any thread, and after `close`."""
-        self._disconnects.append(PeerDisconnected(routing_id))
+        self._disconnects.append((self._consensus, PeerDisconnected(routing_id)))
+        self._waker.wake()
+
+    def notify_client_disconnected(self, routing_id: bytes) -> None:
+        """Tell the gateway that a connection has closed. Safe on any thread, and after `close`."""
+        self._disconnects.append((self._gateway, ClientDisconnected(routing_id)))
         self._waker.wake()
 
     def run(self) -> None:
@@ -178,7 +194,9 @@ class EventLoop:
     def _handle_wakeup(self) -> None:
         self._waker.clear()
         while self._disconnects:
-            self._consensus.from_port.append(self._disconnects.popleft())
+            # Through the mailbox, the message could overtake frames that were already read.
+            slot, msg = self._disconnects.popleft()
+            slot.from_port.append(msg)
         if self._background_results:
             self._dispatch(self._background_results.popleft())
             self._log.is_in_background = False
@@ -188,7 +206,7 @@ class EventLoop:
         now_us = time.monotonic_ns() // 1_000
         if now_us >= self._watchdog_due_us:
             self._check_watchdog(now_us)
-        unsent = self._clients.unsent  # Tracks the replies that clients have not read yet.
+        unsent = self._clients.unsent
         for slot in self._turn_order:
             batch = slot.from_port
             has_work = batch or slot.mailbox.pending or slot.deadline_us <= now_us
@@ -288,6 +306,12 @@ class EventLoop:
         """Handle a message for the event loop or the main thread."""
         if isinstance(msg, CloseConnections):
             self._clients.close_connections(msg.user_ids)
+            return
+        if isinstance(msg, CollectStatus):
+            self._gateway.mailbox.send([StatusCollected(self._collect_status())])
+            return
+        if isinstance(msg, CertificatePresented):
+            self._record_certificate(msg)
             return
         if isinstance(msg, ProbePeer):
             self._links.start_probe(msg)

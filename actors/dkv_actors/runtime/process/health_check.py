@@ -3,9 +3,15 @@
 import time
 from collections.abc import Callable
 
-from dkv_actors.core.health import EVENT_LOOP, PARTS, PROBE_CACHE_S, PROBE_TIMEOUT_S, stall_problem
+from dkv_actors.core.health import (
+    EVENT_LOOP,
+    PARTS,
+    PROBE_CACHE_S,
+    PROBE_TIMEOUT_S,
+    ReadinessResult,
+    stall_problem,
+)
 from dkv_actors.core.messages.messages import Probe
-from dkv_actors.gateway.readiness import ReadinessProbe
 
 
 class StartupHealthCheck:
@@ -32,7 +38,7 @@ class HealthCheck:
 
     Args:
         send_probe: Sends a probe to the gateway.
-        readiness: Where the gateway publishes the probe's result.
+        get_result: Returns the result of the gateway's latest probe.
         stalled: Returns the names of the parts that are making no progress.
         timeout_s: How long to wait for the result.
     """
@@ -40,12 +46,12 @@ class HealthCheck:
     def __init__(
         self,
         send_probe: Callable[[Probe], None],
-        readiness: ReadinessProbe,
+        get_result: Callable[[], ReadinessResult],
         stalled: Callable[[], list[str]],
         timeout_s: float = PROBE_TIMEOUT_S,
     ) -> None:
         self._send_probe = send_probe
-        self._readiness = readiness
+        self._get_result = get_result
         self._stalled = stalled
         self._timeout_s = timeout_s
         self._probe_id = 0
@@ -61,7 +67,7 @@ class HealthCheck:
             self._probe_id += 1
             self._probe_sent_s = now_s
             self._send_probe(Probe(self._probe_id))
-        probe_id, read_problem = self._readiness.result
+        probe_id, read_problem = self._get_result()
         results = {part: "" for part in PARTS if part != EVENT_LOOP}
         if probe_id == self._probe_id:
             results[EVENT_LOOP] = ""

@@ -7,9 +7,10 @@ from typing import Any
 import zmq
 
 from dkv._host.c_random import seed_c_random
+from dkv._protocol.status import NodeStatus
 from dkv_actors.core.limits import MAX_CLIENT_FRAME_BYTES
 from dkv_actors.core.messages.codec import MAX_PEER_FRAME_BYTES
-from dkv_actors.runtime.assembly import Actors
+from dkv_actors.runtime.facade import ActorFacade
 from dkv_actors.runtime.net.authenticator import ZapHandler
 from dkv_actors.runtime.net.client_certificates import ClientCertificates
 from dkv_actors.runtime.net.credentials import NodeCredentials
@@ -33,6 +34,7 @@ class Network:
         members: The addresses of the other members.
         actors: The actors for the event loop to run.
         report: Receives messages for the main thread. It is called from several threads.
+        collect_status: Returns the node's status. It is called on the event loop's thread.
 
     Attributes:
         zap_handler: Authenticates new connections (ZAP is ZeroMQ's authentication protocol).
@@ -49,8 +51,9 @@ class Network:
         settings: Settings,
         credentials: NodeCredentials,
         members: MemberAddresses,
-        actors: Actors,
+        actors: ActorFacade,
         report: Callable[[Any], None],
+        collect_status: Callable[[], NodeStatus],
     ) -> None:
         seed_c_random()  # Makes libzmq's own routing ids unpredictable.
         context: Context = zmq.Context(io_threads=2)
@@ -60,18 +63,15 @@ class Network:
             credentials.keys.peers,  # Until consensus has published the members' keys.
             insecure=not credentials.is_secure,
             max_open_files=raise_open_file_limit(),
-            # The gateway knows who owns a public key, and thus whose connection limit applies.
-            get_key_holder=actors.gateway.find_key_holder,
+            get_key_holder=actors.find_key_holder,
             log=report,
         )
         # Open connections are tracked per port, under the port's ZAP domain.
         connections = self.zap_handler.connections
-        connections[CLIENT_DOMAIN].on_close = actors.gateway.notify_connection_closed
         self.client_certificates = ClientCertificates(
             lambda: credentials.keys.client_trust,
             lambda: [connection.id for connection in connections[CLIENT_DOMAIN].all()],
         )
-        actors.gateway.on_certificate = self.client_certificates.record
         self.zap_handler.start()  # The ports reject all connections until the handler runs.
         peer_port = PeerPort(
             context,
@@ -90,7 +90,7 @@ class Network:
             MAX_CLIENT_FRAME_BYTES,
             actors.gateway.counters,
             connections[CLIENT_DOMAIN],
-            actors.gateway.unsent,  # Tracks the replies that clients have not read yet.
+            actors.unsent,
         )
         self.links = PeerLinks(
             context,
@@ -103,9 +103,18 @@ class Network:
             report,
         )
         self.loop = EventLoop(
-            settings.name, context, actors, peer_port, client_port, self.links, report
+            settings.name,
+            context,
+            actors,
+            peer_port,
+            client_port,
+            self.links,
+            report,
+            collect_status,
+            self.client_certificates.record,
         )
         connections[PEER_DOMAIN].on_disconnect = self.loop.notify_peer_disconnected
+        connections[CLIENT_DOMAIN].on_close = self.loop.notify_client_disconnected
         self._ports = peer_port, client_port
 
     def close(self) -> None:

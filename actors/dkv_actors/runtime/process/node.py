@@ -20,7 +20,7 @@ import signal
 import threading
 import time
 from contextlib import closing, suppress
-from functools import cache
+from functools import cache, partial
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING
 
@@ -35,6 +35,7 @@ from dkv_actors.core import health
 from dkv_actors.core.backoff_timer import BackoffTimer
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import (
+    BootstrapBlocked,
     CheckDisk,
     LogLine,
     PeerList,
@@ -43,7 +44,6 @@ from dkv_actors.core.messages.messages import (
     Stop,
     Stopped,
 )
-from dkv_actors.runtime.assembly import Actors
 from dkv_actors.runtime.net.certificate_usage import REPORT_INTERVAL_S, UsageReport
 from dkv_actors.runtime.net.credentials import NodeCredentials
 from dkv_actors.runtime.process.certificate_monitor import CertificateMonitor
@@ -72,9 +72,18 @@ _CHECK_CERTIFICATES_S = 6 * 3600.0
 _CHECK_FILES_S = 1.0
 _CHECK_DISK_S = 2.0  # Minimum interval. The disk is only checked when health is queried.
 
-# The events that the main thread handles. An int is a signal number. `Probe` asks for a readiness
-# check, and `StateCommitted` reports that a commit of the state machine's database has finished.
-Event = LogLine | Stopped | ActorFailed | PeerList | Probe | CheckDisk | StateCommitted | int
+# The events that the main thread handles. An int is a signal number.
+Event = (
+    LogLine
+    | Stopped
+    | ActorFailed
+    | PeerList
+    | Probe
+    | BootstrapBlocked
+    | CheckDisk
+    | StateCommitted
+    | int
+)
 
 
 class Node:
@@ -127,7 +136,8 @@ class Node:
         self._directory = DataDirectory(
             self._settings.data_dir,
             lambda message: log_event("warning", "file_corrupt", message),
-            lambda: self._events.put(StateCommitted()),
+            # The state machine holds this, so it must not refer to `self` and thus to other actors.
+            partial(self._events.put, StateCommitted()),
         )
         with closing(self._directory):
             try:
@@ -146,36 +156,33 @@ class Node:
             check_available(self._etcd.listen, CHILD_NAME, "--listen-etcd")
         with storage_errors(settings.data_dir):
             self._member_addresses, actors = start(
-                settings,
-                credentials,
-                self._directory,
-                join_client,
-                report,
-                self._process_status,
-                self._log_join_pending,
+                settings, credentials, self._directory, join_client, report, self._log_join_pending
             )
+        self._actors = actors
         self._disk_id = actors.disk_id
-        self._network = Network(settings, credentials, self._member_addresses, actors, report)
-        self._get_committed_members = actors.consensus.committed_members
+        self._network = Network(
+            settings, credentials, self._member_addresses, actors, report, self._collect_status
+        )
         self._certificate_monitor = CertificateMonitor(
             self._network.client_certificates.report, self._etcd_certificates
         )
-        self._register_with_watchdog(actors)
+        self._register_with_watchdog()
         loop = threading.Thread(target=self._network.loop.run, name="event_loop", daemon=True)
         loop.start()
         if http is not None:
             # Import prometheus_client at the first scrape, so that it does not slow down startup.
-            collector = cache(lambda: self._create_collector(actors))
+            collector = cache(self._create_collector)
             http.render = lambda: collector().text()
-            http.read_status = lambda: self._read_status(actors)
-            http.check = HealthCheck(report, actors.gateway.readiness, self._check_health)
-        if join_client is not None and not actors.consensus.node_info().is_member:
+            http.read_status = self._read_status
+            http.check = HealthCheck(report, actors.probe_result, self._check_health)
+        if join_client is not None and not actors.node_info().is_member:
             threading.Thread(
                 target=watch_bootstrap,
                 args=(
                     actors,
                     credentials,
                     join_client,
+                    report,
                     lambda error: report(ActorFailed("start", [], error)),
                 ),
                 name="cluster_discovery",
@@ -235,10 +242,10 @@ class Node:
             self._signals.reexec()
 
     # -- monitoring ------------------------------------------------------------------------------
-    def _register_with_watchdog(self, actors: Actors) -> None:
+    def _register_with_watchdog(self) -> None:
         """Register everything that can hang with the watchdog."""
         watch = self._network.loop.watchdog.watch
-        watch(health.LOG, lambda: actors.log.busy_since_us)
+        watch(health.LOG, self._actors.log_busy_since_us)
         watch(health.STATE, lambda: self._directory.state.busy_since_us)
         watch(health.SNAPSHOT, self._directory.snapshot_busy_since_us)
         watch(health.LOG_OUTPUT, lambda: self._log_handler.busy_since_us)
@@ -264,12 +271,12 @@ class Node:
             message = f"this node {problem or 'is no longer stalled'}"
             log_event("warning" if problem else "info", "stalled", message)
 
-    def _process_status(self) -> ProcessStatus:
-        """Return the process's section of the `status` response. Runs on the event loop thread."""
+    def _collect_status(self) -> NodeStatus:
+        """Return the whole `status` response. Runs on the event loop thread."""
         status = self._certificate_monitor.add_to_status(
-            self._read_process_status(), self._credentials.keys, self._get_committed_members()
+            self._read_process_status(), self._credentials.keys, self._actors.committed_members()
         )
-        return replace(
+        status = replace(
             status,
             pid=os.getpid(),
             secure=self._credentials.is_secure,
@@ -283,6 +290,7 @@ class Node:
             gc=self._gc.stats,
             unreachable_peers=self._network.links.unreachable(),
         )
+        return self._actors.status(status)
 
     def _read_process_status(self) -> ProcessStatus:
         """Return the fields of the process's section that any thread may read."""
@@ -295,15 +303,9 @@ class Node:
             state_commit_latency=Latency(commits.trimmed_counts, commits.sum_us),
         )
 
-    def _read_status(self, actors: Actors) -> NodeStatus:
+    def _read_status(self) -> NodeStatus:
         """Return the parts of the `status` response that any thread may read."""
-        return NodeStatus(
-            node=self._read_process_status(),
-            gateway=actors.gateway.status(),
-            consensus=actors.consensus.status(),
-            log=actors.log.status(),
-            state_machine=actors.state_machine.status(),
-        )
+        return self._actors.status(self._read_process_status())
 
     def _serve_http(self) -> "HttpServer | None":
         """Start the HTTP server for probes and metrics, if it is configured."""
@@ -315,30 +317,29 @@ class Node:
         server.start()
         return server
 
-    def _create_collector(self, actors: Actors) -> "MetricsCollector":
+    def _create_collector(self) -> "MetricsCollector":
         from dkv_actors.runtime.process.etcd_metrics import Measurements
         from dkv_actors.runtime.process.metrics import MetricsCollector, MetricSources
 
         def measure_etcd() -> Measurements:
             assert self._etcd is not None
             calls = self._child.call_stats if self._child else []
-            return Measurements(self._read_status(actors), calls, self._etcd.version)
+            return Measurements(self._read_status(), calls, self._etcd.version)
 
-        consensus = actors.consensus
-        gateway = actors.gateway
+        actors = self._actors
         directory = self._directory
         log_store = directory.log
         assert log_store is not None
         sources = MetricSources(
             node=self._settings.name,
-            status=lambda: self._read_status(actors),
+            status=self._read_status,
             histograms={
-                "dkv_raft_append_seconds": lambda: consensus.append_latency,
-                "dkv_raft_commit_seconds": lambda: consensus.commit_latency,
+                "dkv_raft_append_seconds": lambda: actors.append_latency,
+                "dkv_raft_commit_seconds": lambda: actors.commit_latency,
                 "dkv_log_sync_seconds": lambda: log_store.syncs,
                 "dkv_state_commit_seconds": lambda: directory.state.durations,
             },
-            requests=gateway.stats,
+            requests=actors.request_stats,
             handshakes=self._network.zap_handler.counters,
             certificate_expiries=self._certificate_expiries,
             client_expiries=self._certificate_monitor.client_expiries,
@@ -346,7 +347,7 @@ class Node:
             etcd_restarts=lambda: self._child.restarts if self._child else 0,
             etcd_pid=lambda: self._child.pid if self._child else None,
             stalled=self._check_health,
-            cluster_id=lambda: gateway.cluster_id,
+            cluster_id=actors.cluster_id,
             etcd=measure_etcd if self._etcd else None,
             has_shared_user=self._etcd is not None and self._etcd.has_shared_user,
         )
@@ -431,7 +432,7 @@ class Node:
             case LogLine():
                 self._has_served = self._has_served or event.reason == "ready"
                 log_event(event.severity, event.reason, event.message, event.request_id)
-            case Probe():
+            case Probe() | BootstrapBlocked():
                 self._network.loop.send(Local.GATEWAY, event)
             case CheckDisk():
                 self._network.loop.send(Local.LOG, event)

@@ -17,7 +17,6 @@ from random import SystemRandom
 
 from dkv._errors import DkvError, EvictedError, ExitCode, FatalError, Misconfigured
 from dkv._ids import ClusterSeed
-from dkv._protocol.status import ProcessStatus
 from dkv._security.certificate import read_serial
 from dkv_actors.core.backoff_timer import BackoffTimer
 from dkv_actors.core.cluster.discovery import (
@@ -32,16 +31,16 @@ from dkv_actors.core.cluster.discovery import (
 from dkv_actors.core.cluster.key_rotation import CertificateChecks
 from dkv_actors.core.log_store import LogStore, WatermarkStore
 from dkv_actors.core.messages.entries import genesis
-from dkv_actors.core.messages.messages import LogLine, PeerList
+from dkv_actors.core.messages.messages import BootstrapBlocked, LogLine, PeerList
 from dkv_actors.core.raft.configuration import Configuration
 from dkv_actors.runtime.assembly import (
-    Actors,
     NodeSpec,
     assemble,
     has_configuration,
     lacks_own_entry,
     open_log,
 )
+from dkv_actors.runtime.facade import ActorFacade
 from dkv_actors.runtime.net.credentials import NodeCredentials
 from dkv_actors.runtime.process.joining import JoinClient, JoinPendingError
 from dkv_actors.runtime.process.logger import log_event
@@ -70,9 +69,8 @@ def start(
     directory: DataDirectory,
     join_client: JoinClient | None,
     report: Callable[[LogLine], None],
-    process_status: Callable[[], ProcessStatus],
     on_join_pending: Callable[[str], None],
-) -> tuple[MemberAddresses, Actors]:
+) -> tuple[MemberAddresses, ActorFacade]:
     """Open the data directory's files and build the actors. Blocks while waiting to join.
 
     Args:
@@ -81,7 +79,6 @@ def start(
         directory: The locked data directory.
         join_client: Contacts an existing cluster. None if no other member is known.
         report: Receives log lines from other threads.
-        process_status: Returns the process's section of the `status` response.
         on_join_pending: Called with the reason after each unsuccessful attempt to join.
 
     Returns:
@@ -145,7 +142,7 @@ def start(
             message = f"{settings.name} joined the cluster as a learner and is catching up"
         log_event("info", "joining", message)
 
-    spec = NodeSpec(settings, seed, members.peer_list(), members.join_config, process_status)
+    spec = NodeSpec(settings, seed, members.peer_list(), members.join_config)
     if credentials.is_secure:
         spec = spec._replace(
             verify=credentials.verify,
@@ -155,7 +152,7 @@ def start(
         )
     actors = assemble(spec, log_store, watermark_store, disk_space, directory, SystemRandom())
     log_store.preallocate_wal(disk_space.limit_preallocation(WAL_BYTES))
-    return members, actors
+    return members, ActorFacade(actors, settings)
 
 
 def _describe_no_contacts(settings: Settings) -> str:
@@ -199,36 +196,38 @@ def _join(
 
 
 def watch_bootstrap(
-    actors: Actors,
+    actors: ActorFacade,
     credentials: NodeCredentials,
     join_client: JoinClient,
+    report: Callable[[BootstrapBlocked], None],
     on_evicted: Callable[[EvictedError], None],
 ) -> None:
     """Until this node is a member, check whether it is bootstrapping the wrong cluster.
 
-    If so, `on_evicted` is called. This function blocks, so it needs its own thread.
+    If so, `on_evicted` is called. Otherwise `report` receives what the gateway should tell clients.
+    This function blocks, so it needs its own thread.
     """
     log_backoff = BackoffTimer(time.monotonic_ns() // 1_000)
     time.sleep(_DISCOVERY_INTERVAL_S)
-    while not actors.consensus.node_info().is_member:
+    while not actors.node_info().is_member:
         try:
             # Ask the peers first: their cluster may complete its bootstrap with this node.
             peers = join_client.discover().peers
-            me = actors.consensus.node_info()
+            me = actors.node_info()
             decision = decide(me, peers, is_joining=False)
             if not isinstance(decision, Wait):
                 message = _OTHER_RESTORE if isinstance(decision, Adopt) else _UNKNOWN_DIRECTORY
                 on_evicted(EvictedError(ExitCode.DISK_REPLACED, message))
                 return
             reason = decision.reason or _describe_missing_certificates(me.seed, credentials)
-            actors.gateway.set_bootstrap_wait_reason(reason)
+            report(BootstrapBlocked(reason))
         except (JoinPendingError, DkvError) as error:
             # Otherwise the log would only say that this node waits for the peer that refuses it.
             if log_backoff.is_due(time.monotonic_ns() // 1_000):
                 message = f"cannot check whether the cluster already exists, retrying: {error}"
                 log_event("warning", "bootstrapping", message)
         time.sleep(_DISCOVERY_INTERVAL_S)
-    actors.gateway.set_bootstrap_wait_reason("")
+    report(BootstrapBlocked(""))
 
 
 def _describe_missing_certificates(seed: ClusterSeed, credentials: NodeCredentials) -> str:

@@ -11,7 +11,7 @@ import pytest
 from dkv._limits import CLIENT_WINDOW_BYTES, MAX_OPERATIONS_PER_MESSAGE, MIB, SECOND
 from dkv._protocol.frames import pack_message
 from dkv._protocol.schema import RawOp
-from dkv_actors.core.messages.messages import CancelReads, FromClient
+from dkv_actors.core.messages.messages import CancelReads, ClientDisconnected, FromClient
 from dkv_actors.core.unsent import MAX_UNSENT_BYTES_PER_CONNECTION
 from dkv_actors.gateway.intake import MAX_WAITING_BYTES, TURN_BUDGET
 from tests.support.actors.gateway_harness import GatewayHarness
@@ -181,9 +181,10 @@ def test_principal_is_limited_to_half_of_queue_except_for_small_messages() -> No
 
 def test_queued_messages_of_closed_connection_are_dropped() -> None:
     harness = GatewayHarness()
-    harness.gateway.notify_connection_closed(FLOODING_CLIENT)
     harness.handle(
-        *build_messages(MEMBERS, count=5 * TURN_BUDGET), *build_messages(("lease_renew", 7))
+        *build_messages(MEMBERS, count=5 * TURN_BUDGET),
+        *build_messages(("lease_renew", 7)),
+        ClientDisconnected(FLOODING_CLIENT),
     )
     harness.wait(SECOND)
     assert len(harness.responses) == TURN_BUDGET

@@ -12,7 +12,7 @@ from dkv._limits import KIB, MAX_OPERATIONS_PER_MESSAGE, MS, SECOND
 from dkv._protocol.ops import OPERATIONS, operation
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.limits import MAX_REQUESTS_PER_CONNECTION, MAX_REQUESTS_PER_PRINCIPAL
-from dkv_actors.core.messages.messages import Propose
+from dkv_actors.core.messages.messages import ClientDisconnected, Propose
 from dkv_actors.gateway.requests import BYTES_PER_COST_UNIT
 from dkv_actors.gateway.window import MAX_WINDOW
 from tests.support.actors.gateway_harness import GatewayHarness
@@ -44,8 +44,7 @@ def count_in_flight(harness: GatewayHarness) -> int:
 
 
 def close_connection(harness: GatewayHarness, client: bytes) -> None:
-    harness.gateway.notify_connection_closed(client)
-    harness.handle()
+    harness.handle(ClientDisconnected(client))
 
 
 # -- Limits ----------------------------------------------------------------------------------------

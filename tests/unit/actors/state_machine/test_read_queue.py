@@ -18,6 +18,7 @@ from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.messages import (
     CancelReads,
+    ClientDisconnected,
     FromClient,
     Read,
     ReadIndex,
@@ -399,7 +400,7 @@ def test_closing_connections_at_random_times_leaks_no_reads(seed: int) -> None:
             )
             harness.run(rng.randrange(3))
     for client in clients:
-        harness.gateway.notify_connection_closed(client)
+        harness.handle(ClientDisconnected(client))
         harness.run(rng.randrange(3))
     harness.now_us += 100 * MS  # The gateway cleans up closed connections only periodically.
     harness.run(10)

@@ -17,7 +17,9 @@ from dkv_actors.core.messages.codec import (
     MAX_MESSAGES_PER_FRAME,
     TAGS,
     DecodeError,
+    decode_batch,
     decode_frame,
+    encode_batch,
     encode_frame,
 )
 from dkv_actors.core.messages.entries import CHECKSUM_BYTES
@@ -25,6 +27,7 @@ from dkv_actors.core.messages.messages import (
     PEER_MESSAGE_TYPES,
     PEER_PROTOCOL_VERSION,
     AppendEntries,
+    BootstrapBlocked,
     Envelope,
     Propose,
     ReplicatedEntry,
@@ -110,6 +113,13 @@ def test_field_of_wrong_type_is_rejected(message_type: type) -> None:
 def test_unknown_tag_is_rejected(tag: int) -> None:
     with pytest.raises(DecodeError):
         decode_frame(encode((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(tag,)])))
+
+
+def test_local_message_is_rejected_from_a_peer() -> None:
+    msg = BootstrapBlocked("forged")
+    assert decode_batch(encode_batch([msg])) == [msg]
+    with pytest.raises(DecodeError):
+        decode_frame(encode_frame(ENVELOPE, [msg]))
 
 
 @pytest.mark.parametrize("fields", [(), (1,), (1, 2), (1, 2, 3)])

@@ -81,6 +81,11 @@ OTHER_MESSAGE_NAMES = {
     "TailQuery",
     "TailResponse",
     "Backpressure",
+    "ClientDisconnected",
+    "CertificatePresented",
+    "CollectStatus",
+    "StatusCollected",
+    "BootstrapBlocked",
 }
 
 

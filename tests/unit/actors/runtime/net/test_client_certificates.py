@@ -5,10 +5,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dkv._protocol.schema import BuiltInRole
 from dkv._protocol.status import CertificateInfo
-from dkv_actors.core.messages.messages import LogLine
-from dkv_actors.core.principal import Principal
+from dkv_actors.core.messages.messages import CertificatePresented, LogLine
 from dkv_actors.runtime.net.certificate_usage import MAX_REPORTED_CLIENTS, UsageReport
 from dkv_actors.runtime.net.client_certificates import ClientCertificates
 from dkv_actors.runtime.process.certificate_monitor import CertificateMonitor
@@ -18,18 +16,18 @@ from dkv_services.etcd.certificates import describe_clients
 
 NOW_S = 1_800_000_000
 DAY_MS = 86_400_000
-WEB = Principal("web", BuiltInRole.WRITER, NOW_S, key=b"k" * 32)
+WEB_KEY = b"k" * 32
 
 
 def test_each_connection_counts_with_its_own_certificate(tmp_path: Path) -> None:
     authority = create_authority(tmp_path / "authority.key", None)
-    old = authority.certify("web", WEB.key, "writer", NOW_S * 1_000, 2)
-    renewed = authority.certify("web", WEB.key, "writer", NOW_S * 1_000 + 1, 365)
+    old = authority.certify("web", WEB_KEY, "writer", NOW_S * 1_000, 2)
+    renewed = authority.certify("web", WEB_KEY, "writer", NOW_S * 1_000 + 1, 365)
     foreign = authority.certify("other", b"o" * 32, "writer", NOW_S * 1_000, 1)
     connections = {b"old": old.text, b"new": renewed.text, b"foreign": foreign.text, b"bad": b"x"}
     certificates = ClientCertificates(lambda: authority.create_trust(NOW_S, 999), connections.keys)
     for routing_id, text in connections.items():
-        certificates.record(routing_id, WEB, text)
+        certificates.record(CertificatePresented(routing_id, WEB_KEY, text))
     assert [cert.serial for cert in certificates.report().clients] == [old.serial, renewed.serial]
     del connections[b"old"]
     certificates.refresh()

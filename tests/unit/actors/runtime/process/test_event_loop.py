@@ -17,6 +17,7 @@ import pytest
 import zmq
 
 from dkv._limits import NEVER_US
+from dkv._protocol.status import NodeStatus
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.address import (
     CONSENSUS,
@@ -31,9 +32,12 @@ from dkv_actors.core.messages.address import (
 from dkv_actors.core.messages.codec import decode_batch
 from dkv_actors.core.messages.messages import (
     Backpressure,
+    ClientDisconnected,
+    CollectStatus,
     LogLine,
     Message,
     PeerList,
+    StatusCollected,
     Stop,
     Stopped,
 )
@@ -73,17 +77,13 @@ class StubActor:
         self.last_turn_us = 0
         self._events = events
 
-    def may_be_slow(self, batch: list[Message], _now_us: int) -> bool:
-        # If this is true for the log actor, the loop runs its turn on the background thread.
-        return message("slow") in batch
-
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
         outbox: Outbox = []
         self.last_turn_us = now.us
         for msg in batch:
             if isinstance(msg, Stop):
                 return [(Local.NODE, Stopped(self.name.value))]
-            if isinstance(msg, Backpressure):
+            if isinstance(msg, Backpressure | ClientDisconnected | StatusCollected):
                 self._events.put(msg)
                 continue
             self._events.put(msg.message)
@@ -104,8 +104,9 @@ class Harness:
         # The outgoing connections to peers. They have no timer that could become due.
         links = SimpleNamespace(due_us=NEVER_US, send=lambda _name, frame: self.events.put(frame))
         actors = SimpleNamespace(**{name.value: actor for name, actor in self.actors.items()})
+        actors.log_may_be_slow = lambda batch, _now_us: message("slow") in batch
         stubs: list[Any] = [actors, self.peers, self.clients, links]
-        self.loop = EventLoop("n1", context, *stubs, self.events.put)
+        self.loop = EventLoop("n1", context, *stubs, self.events.put, NodeStatus, self.events.put)
         self.thread = threading.Thread(target=self.loop.run, daemon=True)
         self.thread.start()
 
@@ -281,6 +282,36 @@ def test_a_background_turn_only_delays_the_log_actor(harness: Harness) -> None:
     assert harness.next_events(1) == ["get"]
     synced.set()
     assert harness.next_events(2) == [b"ack", "quick"]
+
+
+def test_the_status_is_collected_while_the_log_actor_is_stuck(harness: Harness) -> None:
+    synced = threading.Event()
+
+    def hang() -> Outbox:
+        assert synced.wait(WAIT_TIMEOUT_S)
+        return []
+
+    harness.on(LOG, "slow", hang)
+    harness.on(GATEWAY, "status", lambda: [(Local.EVENT_LOOP, CollectStatus())])
+    harness.loop.send(LOG, message("slow"))
+    assert harness.next_events(1) == ["slow"]
+    harness.loop.send(GATEWAY, message("status"))
+    assert harness.next_events(2) == ["status", StatusCollected(NodeStatus())]
+    synced.set()
+
+
+def test_a_disconnect_follows_the_frames_that_were_read_before(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the gateway would never drop the requests in those frames."""
+
+    def drain_and_close(_limit: ReadLimit) -> list[Message]:
+        harness.loop.notify_client_disconnected(b"client")
+        return harness.clients.receive()
+
+    monkeypatch.setattr(harness.clients, "drain", drain_and_close)
+    harness.clients.send([message("request")])
+    assert harness.next_events(2) == ["request", ClientDisconnected(b"client")]
 
 
 @pytest.mark.parametrize("text", ["quick", "slow"])

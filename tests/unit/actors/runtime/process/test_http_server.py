@@ -54,7 +54,10 @@ def serving(
     address = Address("127.0.0.1", port)
     readiness = ReadinessProbe()
     check = HealthCheck(
-        lambda probe: respond(readiness, probe), readiness, lambda: list(stalled), wait_s
+        lambda probe: respond(readiness, probe),
+        lambda: readiness.result,
+        lambda: list(stalled),
+        wait_s,
     )
     server = HttpServer(address, lambda: metrics, check)
     server.start()
@@ -196,7 +199,7 @@ def test_address_in_use_is_a_fatal_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = Address("127.0.0.1", listener.getsockname()[1])
         with pytest.raises(FatalError, match="for metrics: Address already in use") as caught:
-            HttpServer(address, bytes, HealthCheck(print, ReadinessProbe(), list))
+            HttpServer(address, bytes, StartupHealthCheck())
     assert caught.value.exit_code is ExitCode.PORT_IN_USE
 
 
