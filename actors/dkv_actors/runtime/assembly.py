@@ -228,7 +228,6 @@ def lacks_own_entry(log_store: LogStore) -> bool:
         if hard_state is None:
             return True
         config = hard_state.configuration()
-        # `base` is the last entry trimmed from the log. Each checksum depends on the previous one.
         checksum = hard_state.base.checksum
         for entry in log_store.entries(hard_state.base.index + 1, INT_MAX):
             is_member = config.get_disk_id(hard_state.name) == hard_state.disk_id

@@ -60,7 +60,7 @@ def select_connections_to_close(
     if sum(sizes.values()) <= MAX_UNAUTHENTICATED_UNREAD_BYTES:
         return to_close
 
-    # A key holder is the principal behind a connection's key. None stands for unauthenticated.
+    # The key holder None stands for the unauthenticated connections.
     bytes_by_holder: Counter[KeyHolder | None] = Counter()
     # For each connection, its own backlog plus all smaller backlogs of the same principal.
     cumulative_bytes: dict[Connection, int] = {}

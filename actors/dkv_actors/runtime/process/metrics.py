@@ -55,7 +55,6 @@ METRICS = (
         "Always 1, once the cluster has bootstrapped. The label changes with every restore.",
         ("cluster_id",),
     ),
-    # A part is a component that can hang, such as the event loop.
     MetricDescription(
         "dkv_stalled",
         "gauge",

@@ -112,7 +112,7 @@ class Node:
         self._has_served = False
         self._startup_check = StartupHealthCheck()
         self._join_log_backoff = BackoffTimer(0)
-        self._disk_id = 0  # The data directory's random id. Set once the actors own the log.
+        self._disk_id = 0  # Set once the actors own the log.
         self._failed_actors: set[str] = set()
         self._gc = GcSettings()
         self._busy_since_us = 0  # When the main thread last woke up, or 0 while it is waiting.

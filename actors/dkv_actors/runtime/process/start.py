@@ -105,7 +105,6 @@ def start(
     elif is_unfinished or archive.was_evicted(directory.path):
         settings = settings._replace(joining=True)
     members = MemberAddresses(settings, is_member=is_member)
-    # The cluster's id and its first log entry, the genesis entry, are derived from this seed.
     seed = ClusterSeed(credentials.keys.trust_domain, settings.token, tuple(members.addresses))
     # A node that has just joined has not yet received its own entry, the log entry that made it a
     # member. Until then it relies on `join_config`, a saved copy of the configuration that the
@@ -122,7 +121,6 @@ def start(
         raise Misconfigured(
             UNFINISHED_RESTORE if is_unfinished else _describe_no_contacts(settings)
         )
-    # The watermark file records what the log must at least contain, in order to detect data loss.
     watermark_store = directory.watermark_store()
     if join_client is not None and (must_join or (settings.joining and not is_member)):
         stage = Stage.MEMBER if is_member else Stage.UNFINISHED if is_unfinished else Stage.EMPTY
