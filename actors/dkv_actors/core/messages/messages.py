@@ -216,7 +216,7 @@ class FromClient(LocalMessage, frozen=True):
 
 
 class ClientDisconnected(LocalMessage, frozen=True):
-    """The client connection with this routing id has closed. No `FromClient` of it follows."""
+    """The client connection with this routing id has closed."""
 
     client: bytes
 

@@ -13,10 +13,10 @@ however, a newer connection may have reused that descriptor. To detect this, con
 numbered by the same counter, and a connection is recorded before its id is issued. A connection
 with a higher number than the message's id therefore cannot be the sender.
 
-Eviction. An authenticated client reserves its connection slot. One principal can
-reserve half of the slots, and all principals together seven eighths. Admins are exempt, so they can
-always connect. A client with a node certificate reserves nothing: it connects only to ask to join,
-and the certificate does not prove that an admin has added it as a member.
+Eviction. An authenticated client reserves its connection slot. One principal can reserve half of
+the slots, and all principals together seven eighths. Admins are exempt, so they can always connect.
+A client with a node certificate reserves nothing: it connects only to ask to join, and the
+certificate does not prove that an admin has added it as a member.
 
 Connections without a reservation are evicted when a new client needs the slot. Silent connections,
 which have sent nothing, go first because they have not even begun a handshake. After them the

@@ -194,7 +194,6 @@ class EventLoop:
     def _handle_wakeup(self) -> None:
         self._waker.clear()
         while self._disconnects:
-            # Through the mailbox, the message could overtake frames that were already read.
             slot, msg = self._disconnects.popleft()
             slot.from_port.append(msg)
         if self._background_results:
