@@ -174,8 +174,9 @@ screenshots: $(INSTALLED)-dev  ## Retake the dashboard screenshots in docs/pictu
 	@$(BIN)/python -m tests.support.dashboard.screenshots
 
 # The code that never runs on Windows: a node's I/O, and the supervision of other programs.
-POSIX_ONLY := $(addprefix dkv_actors/runtime/,net/ process/ storage/) bindings/conformance/driver \
-	$(addprefix dkv_services/,local/ restore/ admin/supervisor/guard) \
+POSIX_ONLY := $(addprefix dkv_actors/runtime/,etcd_port/ monitoring/ net/ process/ storage/) \
+	bindings/conformance/driver \
+	$(addprefix dkv_services/,local/ restore/ supervisor/guard) \
 	$(addprefix dkv/_host/,child_start group_signals parent_death)
 
 check: $(INSTALLED)-dev check-javascript check-workflows  ## Check formatting, lint, types, import rules, links, the site and the chart.

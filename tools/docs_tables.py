@@ -13,9 +13,9 @@ from typing import get_args
 from bindings.conformance import rules
 from dkv._errors import RULES, Code
 from dkv_actors.core.messages.messages import LogLine, Reason
-from dkv_actors.runtime.process import metrics
-from dkv_actors.runtime.process.etcd_metrics import ETCD_METRICS
-from dkv_actors.runtime.process.metric_families import MetricDescription
+from dkv_actors.runtime.etcd_port.metrics import ETCD_METRICS
+from dkv_actors.runtime.metric_families import MetricDescription
+from dkv_actors.runtime.monitoring import metrics
 from dkv_services.backup.agent.metrics import BACKUP_METRICS
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"

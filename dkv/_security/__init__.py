@@ -7,6 +7,6 @@ Modules:
     identity: Loads a certificate together with its key and trust file.
     armor: PEM encoding.
     files: Reads files, checking their size and permissions.
-    dates: Formats dates for messages.
+    expiry: When a certificate is due for renewal.
     errors: Exceptions.
 """

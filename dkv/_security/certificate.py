@@ -17,13 +17,13 @@ from dkv._ids import check_name, check_user_name, is_valid_name, is_valid_user_n
 from dkv._limits import INT_MAX
 from dkv._packing import unpack
 from dkv._security.armor import decode_pem, encode_pem
-from dkv._security.dates import format_date
 from dkv._security.errors import (
     CertificateError,
     CorruptFileError,
     NotYetValidError,
     WrongAuthorityError,
 )
+from dkv._security.expiry import format_date
 from dkv._security.files import MAX_FILE_BYTES
 
 NO_ROLE = "client"  # Marks a client certificate that carries no built-in role.

@@ -27,12 +27,12 @@ from dkv._security.certificate import (
     is_signed,
     read_certificate,
 )
-from dkv._security.dates import format_date
 from dkv._security.errors import (
     CertificateError,
     CorruptFileError,
     NotYetValidError,
 )
+from dkv._security.expiry import format_date
 from dkv._security.files import read_file
 
 AUTHORITY_SIGNATURE_PREFIX = b"dkv authority 1\0"

@@ -25,9 +25,9 @@ from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.schema import BuiltInRole, OperationKind
 from dkv._protocol.status import NodeStatus
 from dkv_actors.core.messages.messages import Reason
-from dkv_actors.runtime.process import metrics
-from dkv_actors.runtime.process.etcd_metrics import ETCD_METRICS
-from dkv_actors.runtime.process.logger import configure_logging, log_event
+from dkv_actors.runtime.etcd_port.metrics import ETCD_METRICS
+from dkv_actors.runtime.logger import configure_logging, log_event
+from dkv_actors.runtime.monitoring import metrics
 from dkv_cli.exit_codes import Exit
 from dkv_services.backup.agent.metrics import BACKUP_METRICS
 from tests.support.project.cli_commands import COMMANDS

@@ -5,6 +5,6 @@ policies            turns proposals into entries, and runs the following while t
 write_admission     rejects writes when memory or disk space is short
 disk_reservations   the disk space for entries that are not applied yet
 lease_expiry        appends the entries that expire leases and sessions
-auto_compaction     appends the compactions of the key history
+compaction_proposer appends the compactions that the state machine asks for
 handover            gives up the leadership on a low disk or a stall
 """

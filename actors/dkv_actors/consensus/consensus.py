@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from dkv._protocol.status import ConsensusStatus
 from dkv_actors.consensus.policies import Policies
 from dkv_actors.core.cluster import bootstrap_guard
+from dkv_actors.core.cluster.access_catch_up import CatchUp
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.cluster.admin import Admin
 from dkv_actors.core.cluster.announcer import Announcer
-from dkv_actors.core.cluster.catch_up import CatchUp
 from dkv_actors.core.cluster.discovery import NodeInfo, describe_node
 from dkv_actors.core.cluster.identity import ClusterIdentity
 from dkv_actors.core.cluster.key_rotation import CertificateChecks

@@ -4,7 +4,7 @@ They sit on top of Raft: they read its state and call its functions, and Raft kn
 """
 
 from dkv._errors import Code
-from dkv_actors.consensus.auto_compaction import AutoCompaction
+from dkv_actors.consensus.compaction_proposer import CompactionProposer
 from dkv_actors.consensus.handover import Handover
 from dkv_actors.consensus.lease_expiry import LeaseExpiry
 from dkv_actors.consensus.write_admission import WriteAdmission
@@ -24,7 +24,7 @@ class _LeaderPolicies:
         self.leader = leader
         self.admission = WriteAdmission(raft, leader)
         self.lease_expiry = LeaseExpiry(raft, leader, self.admission)
-        self.auto_compaction = AutoCompaction(raft, leader)
+        self.compaction = CompactionProposer(raft, leader)
         self.handover = Handover(raft, leader)
 
 
@@ -108,4 +108,4 @@ class Policies:
             leading.lease_expiry.postpone()
             return
         leading.lease_expiry.propose(self._next_expiry)
-        leading.auto_compaction.propose(self._requested_compaction)
+        leading.compaction.propose(self._requested_compaction)

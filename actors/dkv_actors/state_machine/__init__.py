@@ -8,7 +8,7 @@ watch_hints        finds the changes that watches on other members wait for
 job_runner         runs long work in short steps
 commit_scheduler   decides when to commit state.db
 compactor          requests compactions and paces the deletion of old versions
-quota              reports that the storage quota is reached
+quota_alarm        reports that the storage quota is reached
 snapshot_sender    streams the state to a lagging member
 snapshot_receiver  receives and installs such a snapshot
 state_check        verifies state.db and builds the key indexes at startup

@@ -55,7 +55,7 @@ from dkv_actors.state_machine.commit_scheduler import CommitScheduler
 from dkv_actors.state_machine.compactor import Compactor
 from dkv_actors.state_machine.entry_queue import EntryQueue
 from dkv_actors.state_machine.job_runner import Job, JobRunner
-from dkv_actors.state_machine.quota import Quota
+from dkv_actors.state_machine.quota_alarm import Quota
 from dkv_actors.state_machine.read_queue import ReadQueue
 from dkv_actors.state_machine.snapshot_receiver import RECEIVE_JOB, SnapshotReceiver
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender

@@ -6,8 +6,8 @@ import click
 
 from dkv._host.platforms import require_posix
 from dkv_cli.ctl.options import CtlCommand
-from dkv_services.admin.supervisor.programs import check_program
 from dkv_services.formatting.text import join_sentences
+from dkv_services.supervisor.programs import check_program
 
 
 class NegativeNumberCommand(CtlCommand):

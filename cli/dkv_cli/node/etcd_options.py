@@ -22,9 +22,9 @@ from dkv._ids import (
 )
 from dkv._limits import DEFAULT_REQUEST_TTL_MS, MIB
 from dkv._security.errors import CertificateError
+from dkv_actors.runtime.etcd_port.supervisor import ChildSpec
+from dkv_actors.runtime.etcd_port.version import check_version
 from dkv_actors.runtime.net.credentials import NodeCredentials
-from dkv_actors.runtime.process.child import ChildSpec
-from dkv_actors.runtime.process.etcd_version import check_version
 from dkv_actors.runtime.settings import Settings
 from dkv_services.etcd.limits import ETCD_MIN_MEMORY_BYTES
 from dkv_services.etcd.settings import PortKeys, PortSettings

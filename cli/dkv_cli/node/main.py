@@ -23,7 +23,7 @@ from dkv._redaction import redact
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.raft.settings import RETENTION
 from dkv_actors.core.timing import Timing
-from dkv_actors.runtime.process.etcd_version import DEFAULT_VERSION
+from dkv_actors.runtime.etcd_port.version import DEFAULT_VERSION
 from dkv_cli.entry_point import LazyCommand, restore_default_signals, run
 from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.help_sections import NodeProgram
@@ -386,9 +386,9 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
     if all(ctx.get_parameter_source(name) is _FROM_DEFAULT for name in params):
         click.echo(_GETTING_STARTED, nl=False)
         return
+    from dkv_actors.runtime.logger import configure_logging
     from dkv_actors.runtime.process.crash_dump import ActorCrashError
     from dkv_actors.runtime.process.join_client import NetworkJoinClient
-    from dkv_actors.runtime.process.logger import configure_logging
     from dkv_actors.runtime.process.node import Node
 
     resolve_exclusive_options(
@@ -457,7 +457,7 @@ def _exit_with_error(error: "DkvError | ActorCrashError", log_format: str = "tex
     code = getattr(error, "exit_code", ExitCode.MISCONFIGURED) if is_expected else 1
     sys.stdout.flush()
     if log_format == "json":
-        from dkv_actors.runtime.process.logger import log_event
+        from dkv_actors.runtime.logger import log_event
 
         log_event("error", "fatal", str(error))
     else:

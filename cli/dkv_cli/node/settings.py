@@ -22,7 +22,7 @@ from dkv_actors.runtime.settings import CertificateFiles, Settings
 from dkv_cli.node.addresses import NodeAddresses, parse_initial_cluster
 
 if TYPE_CHECKING:
-    from dkv_actors.runtime.process.child import ChildSpec
+    from dkv_actors.runtime.etcd_port.supervisor import ChildSpec
 
 # The option for each field of `CertificateFiles`, in order, and its default file name in --certs.
 CERTIFICATE_OPTIONS = {

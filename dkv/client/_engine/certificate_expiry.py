@@ -2,7 +2,7 @@
 
 from dkv._limits import SECOND
 from dkv._security.certificate import Certificate
-from dkv._security.dates import describe_expiry, expires_soon
+from dkv._security.expiry import describe_expiry, expires_soon
 from dkv.client._concurrency.callbacks import WARNING
 from dkv.client._connection_state import ConnectionMonitor
 

@@ -13,7 +13,7 @@ from dkv._protocol.results import Item
 from dkv.client._concurrency.block_slot import Block, BlockSlot
 from dkv.client._concurrency.gevent_compat import LossEvent, callback_starter
 from dkv.client._engine.calls import Key, check_on_lost
-from dkv.client._locks.guesses import NotAPermit
+from dkv.client._locks.misuse import NotAPermit
 from dkv.client._txn import Compare
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from dkv.client._concurrency.block_slot import Block, BlockSlot
 from dkv.client._engine import calls
 from dkv.client._engine.calls import as_seconds
 from dkv.client._lease import AsyncLossEvent
-from dkv.client._locks.guesses import NotAPermit
+from dkv.client._locks.misuse import NotAPermit
 from dkv.client._txn import Compare
 
 

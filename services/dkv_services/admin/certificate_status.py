@@ -10,7 +10,7 @@ from msgspec import Struct, field
 from dkv._errors import Misconfigured
 from dkv._host.clock import now_ms
 from dkv._protocol.status import CertificateInfo, MemberReport
-from dkv._security.dates import describe_expiry
+from dkv._security.expiry import describe_expiry
 from dkv.client import Client
 from dkv_actors.runtime.net.certificate_usage import find_replaced
 from dkv_services.admin.monitoring.cluster_status import NodeReport, collect_cluster_status

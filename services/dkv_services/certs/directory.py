@@ -37,8 +37,8 @@ from dkv._security.certificate import (
     fingerprint,
     read_certificate,
 )
-from dkv._security.dates import expires_soon, format_date
 from dkv._security.errors import CertificateError, CorruptFileError
+from dkv._security.expiry import expires_soon, format_date
 from dkv._security.files import file_stem, read_file
 from dkv._security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND, renewal_hint
 from dkv._security.secrets import derive_curve_pair, is_encrypted, read_secret

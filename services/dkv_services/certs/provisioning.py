@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from dkv._host.clock import now_ms
 from dkv._host.extras import missing_extra
 from dkv._security.certificate import CLIENT_ROLES, Certificate
-from dkv._security.dates import format_date
 from dkv._security.errors import CertificateError
+from dkv._security.expiry import format_date
 from dkv_services.certs.directory import (
     ADMIN,
     CertificateDirectory,

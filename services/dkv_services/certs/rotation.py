@@ -22,8 +22,8 @@ from pathlib import Path
 
 from dkv._host.output_files import remove_abandoned_temp_files
 from dkv._security.certificate import CLIENT_ROLES, Certificate, fingerprint, read_certificate
-from dkv._security.dates import expires_soon
 from dkv._security.errors import CertificateError
+from dkv._security.expiry import expires_soon
 from dkv._security.files import read_file
 from dkv._security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND
 from dkv._security.secrets import KEY_PEM_LABEL, derive_curve_pair, is_encrypted, read_secret

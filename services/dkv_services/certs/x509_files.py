@@ -27,8 +27,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from dkv._ids import check_name, check_user_name
 from dkv._limits import MIB
 from dkv._security.certificate import fingerprint
-from dkv._security.dates import expires_soon, format_date
 from dkv._security.errors import CertificateError
+from dkv._security.expiry import expires_soon, format_date
 from dkv._security.files import file_stem, read_file
 from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv_services.certs.authority import AUTHORITY_DAYS, BACKDATE_S, CERTIFICATE_DAYS, DAY_S

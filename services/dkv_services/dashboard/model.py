@@ -11,7 +11,7 @@ from statistics import quantiles
 
 from dkv._protocol.results import TailResult
 from dkv._protocol.status import CertificateInfo
-from dkv._security.dates import EXPIRY_WARNING_S
+from dkv._security.expiry import EXPIRY_WARNING_S
 from dkv.client import NodeStatus
 from dkv_actors.core.messages.address import ACTOR_NAMES
 from dkv_services.admin.monitoring.health_rules import self_reported_problem

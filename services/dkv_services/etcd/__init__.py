@@ -5,7 +5,7 @@ them to its node like any other client. A call passes through:
 
     transport/    connections, TLS, gRPC and the JSON gateway
     dispatcher    authenticates the caller (auth/), reads the request and runs the handler
-    services/     one handler per method; handlers take and return the messages in proto/
+    handlers/     one handler per method; handlers take and return the messages in proto/
 
 `memory` limits memory, `budgets` what each user may have in flight, and `scheduler` shares CPU time
 between users. `main` is the entry point of the process.

@@ -38,6 +38,7 @@ from dkv_services.etcd.errors import (
     to_etcd_error,
     too_many_requests,
 )
+from dkv_services.etcd.handlers.registry import HANDLERS, unsupported_method_error
 from dkv_services.etcd.limits import (
     ETCD_MAX_ABANDONED_BYTES,
     ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES,
@@ -49,7 +50,6 @@ from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import Method
 from dkv_services.etcd.proto.reflection import estimate_message_bytes
 from dkv_services.etcd.scheduler import TASK_OWNER
-from dkv_services.etcd.services.registry import HANDLERS, unsupported_method_error
 from dkv_services.etcd.transport.connection import EtcdConnection
 from dkv_services.etcd.transport.response_body import ResponseBody
 

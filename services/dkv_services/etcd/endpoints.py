@@ -6,10 +6,10 @@ import os
 from prometheus_client import CollectorRegistry, generate_latest
 
 from dkv._protocol.status import redact_status
-from dkv_actors.runtime.process.etcd_metrics import EtcdCollector, Measurements
-from dkv_actors.runtime.process.etcd_probes import HttpResponse, ProbeQuery
-from dkv_actors.runtime.process.etcd_version import cluster_version
-from dkv_actors.runtime.process.metric_families import NodeProcessCollector
+from dkv_actors.runtime.etcd_port.metrics import EtcdCollector, Measurements
+from dkv_actors.runtime.etcd_port.probes import HttpResponse, ProbeQuery
+from dkv_actors.runtime.etcd_port.version import cluster_version
+from dkv_actors.runtime.metric_families import NodeProcessCollector
 from dkv_services.etcd.health import PROBE_PATHS, HealthEndpoints, SharedCheck
 from dkv_services.etcd.node_view import NodeView
 

@@ -18,8 +18,8 @@ from dkv._protocol import ops
 from dkv._protocol.status import NodeStatus
 from dkv.client import RequestError
 from dkv_actors.core import health
-from dkv_actors.runtime.process.etcd_call_stats import CallStats
-from dkv_actors.runtime.process.etcd_probes import (
+from dkv_actors.runtime.etcd_port.call_stats import CallStats
+from dkv_actors.runtime.etcd_port.probes import (
     DATA_CORRUPTION,
     LINEARIZABLE_READ,
     SERIALIZABLE_READ,

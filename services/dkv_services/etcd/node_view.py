@@ -11,7 +11,7 @@ from dkv._protocol import ops
 from dkv._retry_log import RetryLog
 from dkv.client import ClusterInfo, RequestError
 from dkv_actors.core.timing import STALL_US
-from dkv_actors.runtime.process.etcd_call_stats import CallStats, MethodStats
+from dkv_actors.runtime.etcd_port.call_stats import CallStats, MethodStats
 from dkv_services.etcd.port_client import PortClient
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import METHODS

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from dkv._ids import Address
 from dkv._limits import DEFAULT_REQUEST_TTL_MS
-from dkv_actors.runtime.process.etcd_version import DEFAULT_VERSION
+from dkv_actors.runtime.etcd_port.version import DEFAULT_VERSION
 from dkv_services.etcd.limits import ETCD_DEFAULT_MEMORY_BYTES
 
 

@@ -19,7 +19,7 @@ from dkv._ids import Address
 from dkv.client import Client
 from dkv_actors.core.backoff_timer import BackoffTimer
 from dkv_actors.core.kv.access import ADMIN
-from dkv_actors.runtime.process.child import CHILD_NAME
+from dkv_actors.runtime.etcd_port.supervisor import CHILD_NAME
 from dkv_services.certs.provisioning import provision_cluster
 from dkv_services.local.console import Console, format_path, format_waiting
 

@@ -2,8 +2,8 @@
 
 from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.core.cluster import bootstrap_guard
+from dkv_actors.core.cluster.access_catch_up import CatchUp
 from dkv_actors.core.cluster.address_book import AddressBook
-from dkv_actors.core.cluster.catch_up import CatchUp
 from dkv_actors.core.cluster.peer_filter import SenderClassifier
 from dkv_actors.gateway.admission import Admission
 from tests.simulation.mutants import Edit, Mutant

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Callable
 
-from dkv_actors.runtime.process.logger import configure_logging
+from dkv_actors.runtime.logger import configure_logging
 
 
 def configure_logging_with_clock(clock: Callable[[], float], log_format: str = "text") -> None:

@@ -18,10 +18,10 @@ from dkv.client._results import Response
 from dkv.testing import MemoryCluster
 from dkv_services.etcd.budgets import Budgets
 from dkv_services.etcd.call import EtcdCall
+from dkv_services.etcd.handlers.watch import watch
+from dkv_services.etcd.handlers.watch_feed import WatchFeed
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb
-from dkv_services.etcd.services.watch import watch
-from dkv_services.etcd.services.watch_feed import WatchFeed
 from dkv_services.etcd.settings import PortSettings
 from tests.support.etcd.handlers import as_port_client
 from tests.support.etcd.messages import MessageDict, to_dict

@@ -13,7 +13,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 GUARD = """
 import os, pathlib, sys
 from dkv._host import process_tree
-from dkv_services.admin.supervisor import guard
+from dkv_services.supervisor import guard
 
 class RecordingTree(process_tree.ProcessTree):
     def scan(self):

@@ -28,7 +28,7 @@ def test_image_is_small_and_runs_as_non_root(project: Project) -> None:
 
 def test_image_has_bytecode_for_all_startup_modules(project: Project) -> None:
     """The root file system is read-only, so missing bytecode would be compiled at every start."""
-    python = "python3 -v -c 'import dkv_cli.node.main, dkv_actors.runtime.process.metrics' 2>&1"
+    python = "python3 -v -c 'import dkv_cli.node.main, dkv_actors.runtime.monitoring.metrics' 2>&1"
     output = project.compose("exec", "-T", "n1", "sh", "-c", python)
     module_paths = re.findall(r"^# code object from '?(/[^\s']+)'?$", output, re.MULTILINE)
     assert len(module_paths) > 100

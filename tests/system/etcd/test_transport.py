@@ -13,8 +13,8 @@ import pytest
 
 from dkv_services.certs.provisioning import provision_cluster
 from dkv_services.etcd.errors import EtcdError
+from dkv_services.etcd.handlers.registry import HANDLERS
 from dkv_services.etcd.proto.methods import METHODS
-from dkv_services.etcd.services.registry import HANDLERS
 from tests.support.etcd import raw
 from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.proxies import also_through_proxies

@@ -19,8 +19,8 @@ from nacl.pwhash import argon2id
 
 from dkv_cli.exit_codes import Exit
 from dkv_services.etcd.errors import EtcdError
+from dkv_services.etcd.handlers.registry import HANDLERS
 from dkv_services.etcd.limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
-from dkv_services.etcd.services.registry import HANDLERS
 from tests.support.certificates.x509_authority import ExternalAuthority
 from tests.support.etcd.clients import GrpcClient
 from tests.support.processes.cluster import Cluster

@@ -1,7 +1,7 @@
 """Malformed input at the ports of real nodes must not disturb the cluster.
 
 In each test, a counter or a closed connection proves that the input arrived. The validation of
-decoded messages is tested in `tests/unit/dkv/test_bad_input.py`.
+decoded messages is tested in `tests/unit/actors/test_bad_input.py`.
 
 `wait_until_closed` returns the number of bytes that the node sent before it closed the connection.
 Its optional second argument is data to send slowly in the meantime.

@@ -21,9 +21,9 @@ from dkv.client._config.bundle import load_bundle
 from dkv.client._config.credentials import CredentialFiles
 from dkv.client._config.target import VARIABLES, find_target
 from dkv_actors.core.messages.entries import Entry, EntryKind
+from dkv_actors.runtime.logger import configure_logging, log_event
 from dkv_actors.runtime.net.sockets import KeyPair
 from dkv_actors.runtime.process.crash_dump import write_crash_dump
-from dkv_actors.runtime.process.logger import configure_logging, log_event
 from dkv_cli.ctl.main import cli as dkvctl
 from dkv_cli.exit_codes import Exit
 from dkv_cli.node.main import dkv

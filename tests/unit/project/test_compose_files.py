@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from dkv_actors.runtime.process.etcd_metrics import ETCD_METRICS
-from dkv_actors.runtime.process.metrics import METRICS
+from dkv_actors.runtime.etcd_port.metrics import ETCD_METRICS
+from dkv_actors.runtime.monitoring.metrics import METRICS
 from dkv_cli.node.main import dkv
 from dkv_services.backup.agent.metrics import BACKUP_METRICS
 from tests.support.external.docker import COMPOSE_DIRECTORY, find_compose_command

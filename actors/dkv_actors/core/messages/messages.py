@@ -491,8 +491,8 @@ class CatchUpTo(LocalMessage, frozen=True):
     """Treat the permissions in the state as stale until `index` is applied.
 
     A node that replays its log passes through old permissions, which may allow what has since been
-    forbidden (see `dkv_actors.core.cluster.catch_up`). INT_MAX means that the index is not known
-    yet. Each message supersedes the previous one.
+    forbidden (see `dkv_actors.core.cluster.access_catch_up`). INT_MAX means that the index is not
+    known yet. Each message supersedes the previous one.
     """
 
     index: int

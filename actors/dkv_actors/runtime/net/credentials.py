@@ -24,8 +24,8 @@ from dkv._host.files import FileVersion
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.schema import BuiltInRole
 from dkv._security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
-from dkv._security.dates import describe_expiry
 from dkv._security.errors import CertificateError
+from dkv._security.expiry import describe_expiry
 from dkv._security.identity import Identity, load_identity, load_node_certificates, renewal_hint
 from dkv._security.trust_file import Trust
 from dkv_actors.core.messages.messages import CertificatesLoaded, MemberCertificate, PeerList

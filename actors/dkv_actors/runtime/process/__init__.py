@@ -1,1 +1,1 @@
-"""The node as an operating system process: startup, shutdown, event loop, logging and metrics."""
+"""The node as an operating system process: startup, joining, the event loop and shutdown."""

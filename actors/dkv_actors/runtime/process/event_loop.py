@@ -53,12 +53,12 @@ from dkv_actors.core.messages.messages import (
     Stopped,
 )
 from dkv_actors.runtime.facade import ActorFacade
+from dkv_actors.runtime.monitoring.watchdog import Watchdog
 from dkv_actors.runtime.net.mailbox import POLLIN, Context, Mailbox, ReadLimit
 from dkv_actors.runtime.net.peer_links import PeerLinks
 from dkv_actors.runtime.net.sockets import ClientPort, PeerPort
 from dkv_actors.runtime.process.crash_dump import ActorFailed
 from dkv_actors.runtime.process.waker import Waker
-from dkv_actors.runtime.process.watchdog import Watchdog
 
 _PEER_READ_LIMIT = ReadLimit(messages=256, bytes=4 * MIB)
 # This is more than the gateway processes per turn. Under overload, requests thus wait in the

@@ -16,7 +16,7 @@ from dkv_actors.core.raft.configuration import (
     pack_configuration,
     unpack_configuration,
 )
-from dkv_actors.runtime.process.logger import log_event
+from dkv_actors.runtime.logger import log_event
 from dkv_actors.runtime.settings import Settings
 from dkv_actors.runtime.storage.local_settings import LocalSettings
 

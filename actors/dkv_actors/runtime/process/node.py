@@ -44,15 +44,15 @@ from dkv_actors.core.messages.messages import (
     Stop,
     Stopped,
 )
+from dkv_actors.runtime.etcd_port.supervisor import CHILD_NAME, ChildSpec, ChildSupervisor
+from dkv_actors.runtime.logger import StderrHandler, log_event
+from dkv_actors.runtime.monitoring.certificate_monitor import CertificateMonitor
+from dkv_actors.runtime.monitoring.health_check import HealthCheck, StartupHealthCheck
 from dkv_actors.runtime.net.certificate_usage import REPORT_INTERVAL_S, UsageReport
 from dkv_actors.runtime.net.credentials import NodeCredentials
-from dkv_actors.runtime.process.certificate_monitor import CertificateMonitor
-from dkv_actors.runtime.process.child import CHILD_NAME, ChildSpec, ChildSupervisor
 from dkv_actors.runtime.process.crash_dump import ActorCrashError, ActorFailed, write_crash_dump
 from dkv_actors.runtime.process.gc_settings import GcSettings
-from dkv_actors.runtime.process.health_check import HealthCheck, StartupHealthCheck
 from dkv_actors.runtime.process.joining import JoinClient
-from dkv_actors.runtime.process.logger import StderrHandler, log_event
 from dkv_actors.runtime.process.network import Network
 from dkv_actors.runtime.process.signals import SignalThread, exit_with_signal
 from dkv_actors.runtime.process.start import start, watch_bootstrap
@@ -62,8 +62,8 @@ from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_actors.runtime.storage.errors import storage_error, storage_errors
 
 if TYPE_CHECKING:
-    from dkv_actors.runtime.process.http_server import HttpServer
-    from dkv_actors.runtime.process.metrics import MetricsCollector
+    from dkv_actors.runtime.monitoring.http_server import HttpServer
+    from dkv_actors.runtime.monitoring.metrics import MetricsCollector
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _STOP_ORDER = (Local.GATEWAY, Local.CONSENSUS, Local.STATE_MACHINE, Local.LOG)
@@ -311,15 +311,15 @@ class Node:
         """Start the HTTP server for probes and metrics, if it is configured."""
         if self._settings.metrics is None:
             return None
-        from dkv_actors.runtime.process.http_server import HttpServer
+        from dkv_actors.runtime.monitoring.http_server import HttpServer
 
         server = HttpServer(self._settings.metrics, render=lambda: b"", check=self._startup_check)
         server.start()
         return server
 
     def _create_collector(self) -> "MetricsCollector":
-        from dkv_actors.runtime.process.etcd_metrics import Measurements
-        from dkv_actors.runtime.process.metrics import MetricsCollector, MetricSources
+        from dkv_actors.runtime.etcd_port.metrics import Measurements
+        from dkv_actors.runtime.monitoring.metrics import MetricsCollector, MetricSources
 
         def measure_etcd() -> Measurements:
             assert self._etcd is not None

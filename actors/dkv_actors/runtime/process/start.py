@@ -41,9 +41,9 @@ from dkv_actors.runtime.assembly import (
     open_log,
 )
 from dkv_actors.runtime.facade import ActorFacade
+from dkv_actors.runtime.logger import log_event
 from dkv_actors.runtime.net.credentials import NodeCredentials
 from dkv_actors.runtime.process.joining import JoinClient, JoinPendingError
-from dkv_actors.runtime.process.logger import log_event
 from dkv_actors.runtime.process.member_addresses import MemberAddresses
 from dkv_actors.runtime.settings import Settings
 from dkv_actors.runtime.storage import archive, restore_marker

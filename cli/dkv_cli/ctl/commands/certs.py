@@ -16,7 +16,7 @@ import click
 from dkv._host.clock import now_ms
 from dkv._host.output_files import is_stdout
 from dkv._security.certificate import CLIENT_ROLES, NO_ROLE, fingerprint, read_certificate
-from dkv._security.dates import describe_expiry
+from dkv._security.expiry import describe_expiry
 from dkv._security.files import read_file
 from dkv._security.secrets import is_encrypted
 from dkv._security.trust_file import Trust, describe_key, load_trust

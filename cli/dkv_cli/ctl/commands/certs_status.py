@@ -6,7 +6,7 @@ import click
 import msgspec
 
 from dkv._protocol.status import CERTIFICATE_KINDS, CertificateInfo
-from dkv._security.dates import format_date
+from dkv._security.expiry import format_date
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note, print_result, print_rows, print_warning
 from dkv_services.admin.certificate_status import (

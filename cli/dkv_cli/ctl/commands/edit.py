@@ -27,8 +27,8 @@ from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit, to_command_error
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import KEY
-from dkv_services.admin.supervisor.programs import check_program, make_start_error
 from dkv_services.formatting.text import escape, join_sentences
+from dkv_services.supervisor.programs import check_program, make_start_error
 
 # Well below the file system's limit, because editors append suffixes for their own files.
 _MAX_FILE_NAME_BYTES = 100

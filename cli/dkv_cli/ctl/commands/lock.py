@@ -16,13 +16,13 @@ from dkv_cli.ctl.streaming_output import RowStream
 from dkv_cli.log_output import logging_to_stderr
 from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import BYTES, COUNT, DURATION, KEY, TTL
-from dkv_services.admin.supervisor.with_lock import (
+from dkv_services.formatting.text import escape, format_lease_id
+from dkv_services.supervisor.with_lock import (
     TTL_SAFETY_MARGIN,
     LockKind,
     LockRequest,
     LockRunner,
 )
-from dkv_services.formatting.text import escape, format_lease_id
 
 _DEFAULT_TTL_S = 10.0
 _ttl_option = click.option(

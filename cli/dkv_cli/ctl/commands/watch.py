@@ -14,9 +14,9 @@ from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.log_output import logging_to_stderr
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import BYTES, COUNT, REVISION
-from dkv_services.admin.supervisor.on_change import WatchRunner
 from dkv_services.formatting.items import format_event_value, watch_event_to_json
 from dkv_services.formatting.text import escape
+from dkv_services.supervisor.on_change import WatchRunner
 
 
 @click.command(cls=WrapperCommand)

@@ -10,7 +10,7 @@ from prometheus_client.registry import Collector
 
 from dkv._host.tcp_port import listen
 from dkv._ids import Address
-from dkv_actors.runtime.process.metric_families import MetricDescription, create_family
+from dkv_actors.runtime.metric_families import MetricDescription, create_family
 from dkv_services.backup.agent.status import AgentStatus
 
 _REQUEST_TIMEOUT_S = 2

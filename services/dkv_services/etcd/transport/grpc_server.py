@@ -12,8 +12,8 @@ from dkv_services.etcd.errors import (
     EtcdError,
     message_too_large,
 )
+from dkv_services.etcd.handlers.registry import unsupported_method_error
 from dkv_services.etcd.proto.methods import METHODS, Method
-from dkv_services.etcd.services.registry import unsupported_method_error
 from dkv_services.etcd.transport.http2 import Headers, Stream
 from dkv_services.etcd.transport.protobuf_codec import decode_request, write_protobuf
 from dkv_services.etcd.transport.response_body import ResponseBody

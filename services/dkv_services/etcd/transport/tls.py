@@ -13,8 +13,8 @@ from cryptography.exceptions import UnsupportedAlgorithm
 
 from dkv._limits import KIB, MAX_NAME_BYTES, MIB
 from dkv._protocol.status import CertificateInfo
-from dkv._security.dates import describe_expiry
 from dkv._security.errors import CertificateError
+from dkv._security.expiry import describe_expiry
 from dkv._security.files import read_file
 
 logger = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ import pytest
 from dkv._limits import SECOND
 from dkv._protocol.ops import operation
 from dkv_actors.gateway.audit import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S
-from dkv_actors.runtime.process.logger import log_event
+from dkv_actors.runtime.logger import log_event
 from tests.support.actors.gateway_harness import AutoReadHarness
 from tests.support.actors.node_logging import configure_logging_with_clock
 

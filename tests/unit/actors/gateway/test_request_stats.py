@@ -11,7 +11,7 @@ import pytest
 from dkv._limits import MS
 from dkv._protocol.ops import operation
 from dkv_actors.core.messages.messages import Applied, Stop
-from dkv_actors.runtime.process.logger import log_event
+from dkv_actors.runtime.logger import log_event
 from tests.support.actors.gateway_harness import (
     OK_RESPONSE,
     GatewayHarness,

@@ -473,7 +473,7 @@ def test_impossible_request_is_explained(ctl: Ctl, line: str, code: Exit, messag
 
 
 def test_lock_timeout_is_explained(ctl: Ctl, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dkv_services.admin.supervisor.with_lock.receive_signals", lambda *_: None)
+    monkeypatch.setattr("dkv_services.supervisor.with_lock.receive_signals", lambda *_: None)
     with ctl.kv.lock("job", ttl=600):
         error = ctl.run("lock job --timeout 0", Exit.FAILED).stderr
     assert 'could not acquire lock "job" within 0s' in error

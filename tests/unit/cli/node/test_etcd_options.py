@@ -10,8 +10,8 @@ import pytest
 
 from dkv._errors import DkvError
 from dkv._ids import Address
+from dkv_actors.runtime.etcd_port.supervisor import ChildSpec
 from dkv_actors.runtime.net.credentials import NodeCredentials
-from dkv_actors.runtime.process.child import ChildSpec
 from dkv_actors.runtime.settings import Settings
 from dkv_cli.node.main import dkv
 from dkv_cli.node.settings import build_etcd_spec, build_settings, explicit_options

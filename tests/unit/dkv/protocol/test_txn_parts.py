@@ -18,8 +18,8 @@ from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv import txn as evaluator
 from dkv_actors.gateway.admission import Admission
 from dkv_cli.ctl.txn_parser import parse_compare
+from dkv_services.etcd.handlers import txn as etcd_txn
 from dkv_services.etcd.proto import etcd_pb2 as pb
-from dkv_services.etcd.services import txn as etcd_txn
 from tests.support.model.generator import TxnGenerator
 from tests.support.model.interpreter import UNMODELLED_ARGUMENTS, Interpreter
 from tests.support.model.store import ModelStore

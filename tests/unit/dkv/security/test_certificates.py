@@ -23,8 +23,8 @@ from dkv._security.certificate import (
     decode_certificate,
     read_certificate,
 )
-from dkv._security.dates import describe_expiry
 from dkv._security.errors import CertificateError
+from dkv._security.expiry import describe_expiry
 from dkv._security.identity import CURVE_KEY_KIND, load_identity, load_node_certificates
 from dkv._security.secrets import CurvePair, derive_curve_pair
 from dkv._security.trust_file import (

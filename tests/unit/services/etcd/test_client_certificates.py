@@ -15,9 +15,9 @@ from dkv_services.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
 from dkv_services.etcd.auth.caller_client import CallerClient
 from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import PERMISSION_DENIED, EtcdError
+from dkv_services.etcd.handlers.registry import HANDLERS
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import METHODS
-from dkv_services.etcd.services.registry import HANDLERS
 from dkv_services.etcd.transport.connection import EtcdConnection
 from tests.support.etcd.handlers import DENIED, PortFixture, expect_error, with_port
 from tests.support.etcd.secured_port import EXPIRY, connect, secured_port

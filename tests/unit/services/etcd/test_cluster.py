@@ -7,7 +7,7 @@ import pytest
 
 from dkv._ids import Address
 from dkv._protocol.status import MemberInfo
-from dkv_services.etcd.services.cluster import client_urls
+from dkv_services.etcd.handlers.cluster import client_urls
 from dkv_services.etcd.settings import PortSettings
 
 

@@ -9,11 +9,11 @@ from google.protobuf.message import Message
 
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
 from dkv_services.etcd.errors import INVALID_ARGUMENT, EtcdError
+from dkv_services.etcd.handlers.registry import HANDLERS
 from dkv_services.etcd.limits import ETCD_MAX_REQUEST_PARTS
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import METHODS
 from dkv_services.etcd.proto.reflection import estimate_message_bytes, is_repeated
-from dkv_services.etcd.services.registry import HANDLERS
 from dkv_services.etcd.transport.json_codec import dump, from_json, to_json, write_json
 from dkv_services.etcd.transport.protobuf_codec import decode_request, write_protobuf
 from dkv_services.etcd.transport.response_body import ResponseBody

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from dkv_services.etcd.budgets import ResourceAccount
 from dkv_services.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv_services.etcd.errors import OUT_OF_RANGE, RESOURCE_EXHAUSTED, UNAVAILABLE
+from dkv_services.etcd.handlers.registry import unsupported_method_error
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import METHODS
-from dkv_services.etcd.services.registry import unsupported_method_error
 from dkv_services.etcd.transport.response_body import ResponseBody
 from tests.support.etcd.handlers import (
     FakeExchange,

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from dkv_actors.runtime.process.etcd_probes import ProbeQuery
+from dkv_actors.runtime.etcd_port.probes import ProbeQuery
 from dkv_services.etcd.health import HealthEndpoints
 from tests.support.etcd.handlers import PortFixture, with_port
 

@@ -21,9 +21,9 @@ from dkv.testing import MemoryCluster
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
 from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import INVALID_ARGUMENT, OUT_OF_RANGE, RESOURCE_EXHAUSTED, UNAVAILABLE
+from dkv_services.etcd.handlers import kv
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb
-from dkv_services.etcd.services import kv
 from dkv_services.etcd.settings import PortSettings
 from tests.support.etcd.handlers import DENIED, CallError, expect_error
 from tests.support.etcd.messages import MessageDict, to_dict

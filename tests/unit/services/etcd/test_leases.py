@@ -16,9 +16,9 @@ from dkv.client._results import Response
 from dkv_services.etcd.budgets import RequestKind
 from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import FAILED_PRECONDITION, INVALID_ARGUMENT, OUT_OF_RANGE, EtcdError
+from dkv_services.etcd.handlers import leases
 from dkv_services.etcd.limits import ETCD_MAX_RENEWALS, ETCD_MAX_USER_READS, ETCD_MAX_USER_RENEWALS
 from dkv_services.etcd.proto import etcd_pb2 as pb
-from dkv_services.etcd.services import leases
 from tests.support.etcd.handlers import DENIED, NO_LEASE, PortFixture, expect_error, with_port
 
 INVALID_IDS = 0, -1, -MAX_LEASE_ID

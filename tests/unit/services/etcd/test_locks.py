@@ -19,10 +19,10 @@ from dkv.client._results import Response
 from dkv_services.etcd.budgets import RequestKind
 from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, UNKNOWN
+from dkv_services.etcd.handlers import leases, locks
+from dkv_services.etcd.handlers.watch_feed import WatchFeed, WatchLimits
 from dkv_services.etcd.limits import ETCD_MAX_USER_READS
 from dkv_services.etcd.proto import etcd_pb2 as pb
-from dkv_services.etcd.services import leases, locks
-from dkv_services.etcd.services.watch_feed import WatchFeed, WatchLimits
 from tests.support.etcd.handlers import DENIED, NO_LEASE, PortFixture, expect_error, with_port
 
 EXPIRED = (UNKNOWN, "mutex: session is expired")

@@ -9,9 +9,9 @@ from unittest.mock import Mock, patch
 import pytest
 
 from dkv_services.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED
+from dkv_services.etcd.handlers import maintenance, snapshot
 from dkv_services.etcd.limits import ETCD_MAX_LAG_S
 from dkv_services.etcd.proto import etcd_pb2 as pb
-from dkv_services.etcd.services import maintenance, snapshot
 from tests.support.etcd.handlers import DENIED, PortFixture, expect_error, with_port
 from tests.support.waiting import async_wait_until
 

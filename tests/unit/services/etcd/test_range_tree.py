@@ -2,7 +2,7 @@
 
 from random import Random
 
-from dkv_services.etcd.services.range_tree import (
+from dkv_services.etcd.handlers.range_tree import (
     KeyRange,
     RangeTree,
     find_ranges,

@@ -10,9 +10,9 @@ import pytest
 
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
 from dkv_services.etcd.call import EtcdCall
+from dkv_services.etcd.handlers.registry import HANDLERS
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.scheduler import SLICE_S, TASK_OWNER, FairLoop, RunQueue
-from dkv_services.etcd.services.registry import HANDLERS
 from tests.support.etcd.handlers import PortFixture, with_port
 from tests.support.etcd.secured_port import secured_port
 

@@ -19,10 +19,10 @@ from dkv_actors.core.kv.revision_gaps import Gap, RevisionGaps
 from dkv_services.etcd.budgets import ResourceAccount
 from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import UNAVAILABLE, EtcdError
+from dkv_services.etcd.handlers.watch import _Stream
+from dkv_services.etcd.handlers.watch_feed import WatchFeed
 from dkv_services.etcd.limits import ETCD_MAX_LAG_S
 from dkv_services.etcd.proto import etcd_pb2 as pb
-from dkv_services.etcd.services.watch import _Stream
-from dkv_services.etcd.services.watch_feed import WatchFeed
 from tests.support.etcd.handlers import as_port_client
 from tests.support.etcd.watch_streams import (
     WAIT_TIMEOUT_S,
@@ -276,7 +276,7 @@ async def test_cancellation_has_current_revision_while_feed_lags(port: WatchFixt
 
 
 # The short poll ends at the old cluster.
-@patch("dkv_services.etcd.services.watch_feed._LONG_POLL_MS", 10)
+@patch("dkv_services.etcd.handlers.watch_feed._LONG_POLL_MS", 10)
 @with_watch_port
 async def test_recreated_cluster_cancels_watches(port: WatchFixture) -> None:
     stream = port.stream()
@@ -303,7 +303,7 @@ async def test_watch_needs_permission_for_entire_range(port: WatchFixture) -> No
     assert "canceled" not in await stream.create(b"a/", range_end=b"a0")
 
 
-@patch("dkv_services.etcd.services.watch_feed._LONG_POLL_MS", 60_000)  # Longer than a read waits.
+@patch("dkv_services.etcd.handlers.watch_feed._LONG_POLL_MS", 60_000)  # Longer than a read waits.
 @with_watch_port
 async def test_revoked_grant_cancels_only_affected_watch(port: WatchFixture) -> None:
     stream = port.stream("app", read=["a/", "b/"])
@@ -445,7 +445,7 @@ async def test_events_evict_a_client_once_it_is_slow(port: WatchFixture) -> None
     assert stalled.is_closed
 
 
-@patch("dkv_services.etcd.services.watch_feed.perf_counter", count(step=0.06).__next__)
+@patch("dkv_services.etcd.handlers.watch_feed.perf_counter", count(step=0.06).__next__)
 @with_watch_port
 async def test_expensive_watches_are_unsynced_and_catch_up(port: WatchFixture) -> None:
     """Each delivery takes 60 ms, so two of them use up a user's time."""

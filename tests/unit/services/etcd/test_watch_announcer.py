@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from dkv_actors.state_machine.watch_hints import HintReporter
-from dkv_services.etcd.services import watch_announcer
+from dkv_services.etcd.handlers import watch_announcer
 from tests.support.etcd.watch_streams import WAIT_TIMEOUT_S, WatchFixture, with_watch_port
 
 KEY_RANGE = (b"k", b"k\0")

@@ -3,7 +3,7 @@
 import logging
 from pathlib import Path
 
-from dkv_actors.runtime.process.logger import TextFormatter
+from dkv_actors.runtime.logger import TextFormatter
 from dkv_services.local.logs import Logs
 
 

@@ -7,10 +7,10 @@ import pytest
 
 from dkv._protocol.status import CertificateInfo
 from dkv_actors.core.messages.messages import CertificatePresented, LogLine
+from dkv_actors.runtime.etcd_port.supervisor import OutputForwarder
+from dkv_actors.runtime.monitoring.certificate_monitor import CertificateMonitor
 from dkv_actors.runtime.net.certificate_usage import MAX_REPORTED_CLIENTS, UsageReport
 from dkv_actors.runtime.net.client_certificates import ClientCertificates
-from dkv_actors.runtime.process.certificate_monitor import CertificateMonitor
-from dkv_actors.runtime.process.child import OutputForwarder
 from dkv_services.certs.authority import create_authority
 from dkv_services.etcd.certificates import describe_clients
 

@@ -1,0 +1,1 @@
+"""How a node reports on itself: metrics, health checks and expiring certificates."""
