@@ -36,7 +36,7 @@ from dkv._protocol.validation import Validator
 from dkv._protocol.writes import classify_writes
 from dkv._release import BOOTSTRAP_LEVEL
 from dkv_actors.core.counters import Counters
-from dkv_actors.core.kv.access import NO_RULES, REVOCATIONS_ID_BYTES, Access, Denial
+from dkv_actors.core.kv.access import REVOCATIONS_ID_BYTES, Access
 from dkv_actors.core.limits import MAX_CONNECTIONS, REQUEST_CEILINGS
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.messages import FromClient
@@ -47,11 +47,11 @@ from dkv_actors.core.principal import (
     ETCD_PORT_PRINCIPAL,
     Principal,
 )
+from dkv_actors.gateway.access_view import AccessView
 from dkv_actors.gateway.requests import (
     ClientRequest,
     LinearizableRead,
     PendingOperation,
-    PendingRequest,
     PendingWatch,
     PendingWrite,
     ReplyAddress,
@@ -106,17 +106,13 @@ class Admission:
 
     Attributes:
         validator: The validator for the cluster's current feature level.
-        access: This node's copy of the users, roles and revocations.
-        is_access_current: False while the node is catching up, so that `access` may be outdated.
-        awaited_members: The members to which this node offers a restored state.
+        access: The access rules, by which a revoked certificate authenticates nobody.
     """
 
     def __init__(self, limits: RequestLimits, verify: Verifier | None, counters: Counters) -> None:
         # The lowest feature level, `BOOTSTRAP_LEVEL`, applies until the cluster's level is known.
         self.validator = Validator(limits, BOOTSTRAP_LEVEL)
-        self.access = NO_RULES
-        self.is_access_current = verify is None
-        self.awaited_members: tuple[str, ...] = ()
+        self.access = AccessView(is_secured=verify is not None)
         self._limits = limits
         self._max_request_bytes = limits.request_bytes_max
         self._is_level_stale = True
@@ -130,8 +126,8 @@ class Admission:
 
     def update_access(self, access: Access) -> frozenset[str]:
         """Store new access rules, and return the User-Ids whose certificates they newly revoke."""
-        previous = self.access
-        self.access = access
+        previous = self.access.rules
+        self.access.rules = access
         if access.revoked == previous.revoked:
             return frozenset()
         return frozenset(
@@ -151,10 +147,6 @@ class Admission:
             del self._principals[user_id]
         return user_ids
 
-    def set_access_current(self, is_current: bool) -> None:
-        """Record whether `access` is up to date. Without security, it always counts as such."""
-        self.is_access_current = is_current or self._verify is None
-
     def set_feature_level(self, level: int, is_stale: bool = False) -> None:
         """Record the cluster's committed feature level, and whether it may have risen since."""
         self._is_level_stale = is_stale
@@ -173,43 +165,12 @@ class Admission:
             return self._is_level_stale and isinstance(error, FeatureLevelError)
         return True
 
-    def revocation_reason(self, principal: Principal) -> str:
-        """Return the error message if the principal's credentials are revoked, otherwise ""."""
-        reason = self.access.revocation_reason(principal.caller)
-        return "" if reason and self._is_exempt(principal) else reason
-
-    def check_roles(self, request: PendingRequest) -> Denial | None:
-        """Return why this node's rules deny a request whatever its arguments, or None.
-
-        Invalid operations count too: the feature level may rise and make them valid in the log.
-        """
-        principal = request.principal
-        if principal.is_node:  # It has no roles, and was admitted only for joining.
-            return None
-        denied = self.access.permissions_for(principal.caller).denied_operations
-        if not denied or denied.isdisjoint(request.op_names):
-            return None
-        name = next(name for name in request.op_names if name in denied)
-        return self.access.check_kind(principal.caller, OPERATIONS[name])
-
-    def denial_reason(self, request: PendingRequest) -> str:
-        """Return the error message if a request's sender is revoked or lacks a role, else ""."""
-        denial = self.check_roles(request)
-        return self.revocation_reason(request.principal) or (denial.message() if denial else "")
-
-    def is_admin(self, principal: Principal) -> bool:
-        """Return whether a principal's certificate or user has the admin role. Thread-safe."""
-        return not principal.is_node and self.access.permissions_for(principal.caller).is_admin
-
-    def _is_exempt(self, principal: Principal) -> bool:
-        # A backup may revoke a member's certificate, which only a running cluster can undo.
-        return principal.is_node and principal.name in self.awaited_members
-
     def find_principal(self, user_id: str) -> Principal | None:
         """Return a key's principal, or None if it is unauthenticated or revoked. Thread-safe."""
         principal = ANONYMOUS_ADMIN if self._verify is None else self._principals.get(user_id)
-        if principal and self.access.revoked and self.access.is_revoked(principal.caller):
-            return principal if self._is_exempt(principal) else None
+        rules = self.access.rules
+        if principal and rules.revoked and rules.is_revoked(principal.caller):
+            return principal if self.access.is_exempt(principal) else None
         return principal
 
     def find_charged_principal(self, user_id: str, frame: bytes) -> str:
@@ -224,7 +185,7 @@ class Admission:
         principal = self.find_principal(user_id)
         if principal is ETCD_PORT_PRINCIPAL:
             user = peek_user(frame)
-            if user in self.access.users or user == NOBODY:
+            if user in self.access.rules.users or user == NOBODY:
                 return user
         return principal.name if principal else UNAUTHENTICATED_PRINCIPAL
 
@@ -320,7 +281,7 @@ class Admission:
         requests: list[ClientRequest | RejectedRequest] = []
         group: list[Operation] = []
         group_key = None
-        denied = self.access.permissions_for(principal.caller).denied_operations
+        denied = self.access.rules.permissions_for(principal.caller).denied_operations
 
         def finish_group(end: int) -> None:
             if group:
@@ -443,7 +404,7 @@ class Admission:
         self._principals[user_id] = principal
         if len(self._principals) > MAX_CONNECTIONS:
             self._principals.popitem(last=False)
-        if self.revocation_reason(principal):
+        if self.access.revocation_reason(principal):
             raise self._unauthenticated_error(user_id)
         return principal
 
@@ -457,13 +418,13 @@ class Admission:
             raise InvalidRequestError(Code.DENIED, reason)
         is_anonymous = message.user == ANONYMOUS_ETCD_CLIENT.name
         user = ANONYMOUS_ETCD_CLIENT if is_anonymous else _identify_user(sender, message)
-        if reason := self.revocation_reason(user):
+        if reason := self.access.revocation_reason(user):
             raise InvalidRequestError(Code.DENIED, reason)
         return user
 
     def _unauthenticated_error(self, user_id: str) -> InvalidRequestError:
         principal = self._principals.get(user_id)
-        if principal and (reason := self.revocation_reason(principal)):
+        if principal and (reason := self.access.revocation_reason(principal)):
             return InvalidRequestError(Code.DENIED, reason)
         reason = "this connection is not authenticated"
         return InvalidRequestError(Code.CERTIFICATE_REQUIRED, reason)

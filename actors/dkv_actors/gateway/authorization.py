@@ -10,7 +10,7 @@ the role may just have been assigned, so the denial also waits for a barrier.
 
 from dkv._errors import Code
 from dkv_actors.core.principal import ANONYMOUS_ADMIN
-from dkv_actors.gateway.admission import Admission
+from dkv_actors.gateway.access_view import AccessView
 from dkv_actors.gateway.audit import AUDITED_OPERATIONS, AuditLog
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.reads import ClientReads
@@ -40,20 +40,20 @@ class Authorization:
     def __init__(
         self,
         context: GatewayContext,
-        admission: Admission,
+        access: AccessView,
         replies: ReplySender,
         audit: AuditLog,
         reads: ClientReads,
     ) -> None:
         self._context = context
-        self._admission = admission
+        self._access = access
         self._replies = replies
         self._audit = audit
         self._reads = reads
 
     def authorize(self, request: ClientRequest) -> bool:
         """Check a request that has just been admitted, and audit it if it is an admin's."""
-        if self._admission.check_roles(request):
+        if self._access.check_roles(request):
             request.was_denied = True
             return self.reauthorize(request)
         if not AUDITED_OPERATIONS.isdisjoint(request.op_names):
@@ -63,13 +63,13 @@ class Authorization:
     def reauthorize(self, request: ClientRequest) -> bool:
         """Make the checks that are repeated whenever a request is resumed."""
         # Rejecting is always safe, so a known revocation needs no barrier.
-        if reason := self._admission.revocation_reason(request.principal):
+        if reason := self._access.revocation_reason(request.principal):
             self._replies.reject(request, Code.DENIED, reason)
         elif rejection := self._context.shutdown_rejection:
             self._replies.reject(request, *rejection)
         elif _needs_barrier(request, has_leader=bool(self._context.cluster.leader)):
             self._reads.add_barrier(request)
-        elif denial := self._admission.check_roles(request):
+        elif denial := self._access.check_roles(request):
             self._replies.reject(request, Code.DENIED, denial.message())
         elif request.was_denied and not isinstance(request, PendingWatch):
             # Later writes may have overtaken this request, so the client decides how to go on.

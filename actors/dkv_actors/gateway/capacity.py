@@ -7,7 +7,7 @@ in flight. Watch polls must pass this check, but then count against limits of th
 from dkv._errors import Code
 from dkv_actors.core.client_limiter import ClientLimiter
 from dkv_actors.core.limits import MAX_REQUESTS_PER_CONNECTION
-from dkv_actors.gateway.admission import Admission
+from dkv_actors.gateway.access_view import AccessView
 from dkv_actors.gateway.availability import Availability
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.requests import ClientRequest, LinearizableRead, PendingWrite, Rejection
@@ -25,12 +25,12 @@ class Capacity:
         self,
         context: GatewayContext,
         availability: Availability,
-        admission: Admission,
+        access: AccessView,
         limiter: ClientLimiter,
     ) -> None:
         self._context = context
         self._availability = availability
-        self._admission = admission
+        self._access = access
         self._limiter = limiter
 
     def find_rejection(self, request: ClientRequest) -> Rejection | None:
@@ -44,7 +44,7 @@ class Capacity:
         # have heard from the leader yet, and then the client is better off with another node.
         if self._availability.is_starting and isinstance(request, _NEEDS_LEADER):
             return self._availability.rejection
-        if not self._admission.is_access_current and _needs_local_permissions(request):
+        if not self._access.is_current and _needs_local_permissions(request):
             return _CATCHING_UP
         reason = self._limiter.rejection_reason(request.client, request.charged_principal)
         if reason and not self._may_exceed_limits(request):

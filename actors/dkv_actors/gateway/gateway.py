@@ -13,6 +13,8 @@
                         LocalRequests    requests about this node
     5. reply            ReplySender      called by the executing component once it has the outcome
 
+Stages 4 and 5 only queue their messages, and `Gateway._finish_turn` sends them in batches.
+
 A request that must be authorized again, as after its barrier, returns to stage 3 through
 `GatewayContext.resumed`. How the stages treat an operation is declared in its `OperationKind`.
 
@@ -146,6 +148,7 @@ class Gateway:
         self.readiness = ReadinessProbe()
         self._node = node
         self._admission = admission
+        self._access = admission.access
 
         context = GatewayContext(timing)
         tracker = RequestTracker()
@@ -165,14 +168,14 @@ class Gateway:
             context,
             tracker,
             replies,
-            admission,
+            self._access,
             unsent,
             limits,
             join_info,
         )
         self._local_requests.set_server_certificate(certificates.server)
-        self._capacity = Capacity(context, self._availability, admission, tracker.limiter)
-        self._authorization = Authorization(context, admission, replies, audit, self._reads)
+        self._capacity = Capacity(context, self._availability, self._access, tracker.limiter)
+        self._authorization = Authorization(context, self._access, replies, audit, self._reads)
         self._notices = ProgressNotices(context, replies)
 
         self._leader_term = 0  # The last term in which this node knew a leader.
@@ -224,7 +227,7 @@ class Gateway:
         if principal is None:
             return None
         # Admins have no limit of their own.
-        name = "" if self._admission.is_admin(principal) else principal.name
+        name = "" if self._access.is_admin(principal) else principal.name
         return KeyHolder(name, principal.is_node)
 
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
@@ -234,7 +237,11 @@ class Gateway:
             self._handlers[type(msg)](msg)
             if self._context.resumed:
                 self._resume()
+        self.deadline = self._finish_turn(now)
+        return self._context.outbox
 
+    def _finish_turn(self, now: Instant) -> int:
+        """Run due timers, send what the components have queued, and return the next deadline."""
         due_us = NEVER_US
         # The batch may contain requests from a connection that has just closed. Cleaning up after
         # the batch ensures that those requests are dropped too.
@@ -268,12 +275,11 @@ class Gateway:
         self._replies.flush()
 
         due_us = min(due_us, self._watches.deadline, self._tracker.wake_us, self._notices.due_us)
-        self.deadline = 0 if has_backlog else due_us
-        return self._context.outbox
+        return 0 if has_backlog else due_us
 
     def status(self) -> GatewayStatus:
         """Return the gateway's section of the node status."""
-        access = self._admission.access
+        access = self._access.rules
         availability = self._availability
         return GatewayStatus(
             in_flight=self._tracker.op_count,
@@ -431,7 +437,7 @@ class Gateway:
         if keeps_up:
             self._target_index = msg.commit_index
             self._watches.record_fresh()
-        if keeps_up and not msg.is_stalled and self._admission.is_access_current:
+        if keeps_up and not msg.is_stalled and self._access.is_current:
             self._notices.record_progress(self._context.now.us - msg.silence_ms * MS)
         # While the leader does not hear this node, further questions would only queue up.
         is_heard = msg.silence_ms * MS < 2 * self._context.timing.heartbeat_us
@@ -443,9 +449,9 @@ class Gateway:
         self._last_batch_before_heartbeat = self._tracker.last_batch_number
 
     def _handle_access_changed(self, msg: AccessChanged) -> None:
-        self._admission.set_access_current(msg.is_current)
+        self._access.set_current(msg.is_current)
         access = unpack_access(msg.access)
-        if access.revoked != self._admission.access.revoked:
+        if access.revoked != self._access.rules.revoked:
             self._context.outbox.append((Local.CONSENSUS, msg))
         if user_ids := self._admission.update_access(access):
             due_us = self._context.now.us + REVOKED_GRACE_US

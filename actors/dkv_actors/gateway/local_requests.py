@@ -38,7 +38,7 @@ from dkv_actors.core.messages.messages import (
     TailResponse,
 )
 from dkv_actors.core.unsent import UnsentResponses
-from dkv_actors.gateway.admission import Admission
+from dkv_actors.gateway.access_view import AccessView
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import RequestTracker
 from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
@@ -65,7 +65,7 @@ class LocalRequests:
         context: GatewayContext,
         tracker: RequestTracker,
         replies: ReplySender,
-        admission: Admission,
+        access: AccessView,
         unsent: UnsentResponses,
         limits: RequestLimits,
         join_info: JoinInfoChanged,
@@ -76,7 +76,7 @@ class LocalRequests:
         self._context = context
         self._tracker = tracker
         self._replies = replies
-        self._admission = admission
+        self._access = access
         self._unsent = unsent
         self._limits = limits
         self._server_certificate = b""
@@ -159,7 +159,7 @@ class LocalRequests:
     def handle_join_info(self, msg: JoinInfoChanged) -> None:
         """Store the answer to `join_info`, and who may ask for it despite a revocation."""
         self._join_info = msg.result
-        self._admission.awaited_members = msg.awaited_members
+        self._access.awaited_members = msg.awaited_members
 
     def handle_status(self, msg: StatusCollected) -> None:
         """Complete all requests that are waiting for the node's status."""
@@ -199,7 +199,7 @@ class LocalRequests:
             poll = self._tail_polls[request]
             after = poll.query.after
             has_new_entries = after is not None and after < self._applied_index
-            if reason := self._admission.denial_reason(request):
+            if reason := self._access.denial_reason(request):
                 self._replies.fail(request, Code.DENIED, reason)
             elif not has_new_entries and poll.wait_until_us > self._context.now.us:
                 self.due_us = min(self.due_us, poll.wait_until_us)
@@ -241,7 +241,7 @@ class LocalRequests:
         self._tail_response = None
         if request is None or self._tail_polls.pop(request, None) is None:
             return
-        if reason := self._admission.denial_reason(request):
+        if reason := self._access.denial_reason(request):
             self._replies.fail(request, Code.DENIED, reason)
             return
         page = TailResult(
@@ -261,7 +261,7 @@ class LocalRequests:
 
     # -- Status and members. docs/protocol.md specifies the results. -------------------------------
     def _complete_status_requests(self, status: NodeStatus) -> None:
-        access = self._admission.access
+        access = self._access.rules
         status.node.certificates = [
             cert
             for cert in status.node.certificates
@@ -274,7 +274,7 @@ class LocalRequests:
             return pack_response(0, (visible if shows_keys else redact_status(visible),))
 
         # While this node is catching up, its access rules may lack a recent restriction.
-        is_current = self._admission.is_access_current
+        is_current = self._access.is_current
         for request in self._status_requests:
             permissions = access.permissions_for(request.principal.caller)
             response = encode(

@@ -65,6 +65,7 @@ class ReplySender:
         self._context = context
         self._tracker = tracker
         self._admission = admission
+        self._access = admission.access
         self._stats = stats
         self._audit = audit
         self._replies_by_client: defaultdict[bytes, list[bytes]] = defaultdict(list)
@@ -139,7 +140,7 @@ class ReplySender:
             return
         codes = {failure.op_index: Code(failure.code) for failure in response.errors}
         self._stats.record(request, self._context, Code.OK, codes)
-        admission = self._admission
+        validator = self._admission.validator
         writes = request.unpack_ops() if isinstance(request, PendingWrite) else ()
         errors: list[ErrorMap] = []
         for failure in response.errors:
@@ -150,7 +151,7 @@ class ReplySender:
             if writes and len(errors) < MAX_DETAILED_ERRORS:
                 raw_op = writes[failure.op_index]
                 message = explain_write_error(
-                    raw_op, failure, request.principal.caller, admission.validator, admission.access
+                    raw_op, failure, request.principal.caller, validator, self._access.rules
                 )
             else:
                 raw_op = (request.op_names[failure.op_index],)
@@ -177,9 +178,7 @@ class ReplySender:
                 f"{failure.mod_revision} or later"
             )
         elif code is Code.DENIED and not message:
-            message = (
-                self._admission.revocation_reason(request.principal) or _FOREIGN_SESSION_MESSAGE
-            )
+            message = self._access.revocation_reason(request.principal) or _FOREIGN_SESSION_MESSAGE
         elif (
             code is Code.UNSUPPORTED
             and isinstance(request, PendingOperation)

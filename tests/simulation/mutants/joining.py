@@ -5,7 +5,7 @@ from dkv_actors.core.cluster import bootstrap_guard
 from dkv_actors.core.cluster.access_catch_up import CatchUp
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.cluster.peer_filter import SenderClassifier
-from dkv_actors.gateway.admission import Admission
+from dkv_actors.gateway.access_view import AccessView
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.test_catching_up import (
     new_member_ignores_former_members,
@@ -24,7 +24,7 @@ JOINING = (
         new_member_waits_for_permissions,
         # A node serves clients only once its access rules are up to date, unless it does not verify
         # certificates at all (`_verify` is None).
-        (Edit(Admission, "set_access_current", "self._verify is None", "True"),),
+        (Edit(AccessView, "set_current", "not self._is_secured", "True"),),
     ),
     Mutant(
         "half_replayed_member_serves",
