@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from dkv._errors import Misconfigured
 from dkv._ids import Address, check_name
-from dkv._limits import MS, RequestLimits
+from dkv._limits import INT_MAX, MS, RequestLimits
 from dkv._release import MIN_SUPPORTED_LEVEL
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.limits import check_limits
@@ -100,13 +100,11 @@ def check_settings(settings: Settings) -> None:
     # The feature level rises once all members have been upgraded, and older releases can then no
     # longer take part. An operator may cap the level to keep a downgrade possible, but not below
     # the lowest level that this release supports.
-    if (
-        settings.raft.max_feature_level is not None
-        and settings.raft.max_feature_level < MIN_SUPPORTED_LEVEL
-    ):
+    max_level = settings.raft.max_feature_level
+    if max_level is not None and not MIN_SUPPORTED_LEVEL <= max_level <= INT_MAX:
         raise Misconfigured(
             f"--feature-level-max must be at least {MIN_SUPPORTED_LEVEL} (the feature level of "
-            f"dkv 1.0), got {settings.raft.max_feature_level}"
+            f"dkv 1.0) and below 2^63, got {max_level}"
         )
     if min(settings.policy) < 0:
         raise Misconfigured("--quota and the limits on history must not be negative")

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from msgspec.structs import replace
 
+from dkv._limits import INT_MAX
 from dkv._protocol.status import RETIRED_ISSUER, CertificateInfo, ProcessStatus
 from dkv._security.certificate import fingerprint
 from dkv._security.expiry import describe_expiry
@@ -110,4 +111,5 @@ def _describe_credentials(
 
 def _describe_authorities(kind: str, trust: Trust) -> Iterator[CertificateInfo]:
     for authority in trust.authorities:
-        yield CertificateInfo(kind, "", fingerprint(authority.key), authority.not_after * 1_000)
+        expires_at_ms = min(authority.not_after * 1_000, INT_MAX)
+        yield CertificateInfo(kind, "", fingerprint(authority.key), expires_at_ms)

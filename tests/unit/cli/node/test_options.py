@@ -42,6 +42,8 @@ def test_election_timeout_alone_sets_step_down_timeout(monkeypatch: pytest.Monke
         "--value-bytes-max=17MiB",
         "--txn-ops-max=127",
         "--txn-ops-max=4097",
+        "--feature-level-max=5",
+        f"--feature-level-max={2**64}",
     ],
 )
 def test_limit_out_of_range_is_rejected(monkeypatch: pytest.MonkeyPatch, option: str) -> None:
