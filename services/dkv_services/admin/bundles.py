@@ -80,7 +80,10 @@ def _load_existing_bundle(path: Path, name: str, trust: Trust) -> Bundle | None:
     hint = "choose another file name, or move the existing file"
     if not is_bundle(read_file(path, max_bytes=MAX_BUNDLE_BYTES)):
         raise CertificateError(f"{path} already exists and is not a bundle; {hint}")
-    old = load_bundle(path)
+    try:
+        old = load_bundle(path)
+    except CertificateError as error:
+        raise CertificateError(f"cannot replace the bundle in {path} ({error}); {hint}") from error
     if old.trust.domain != trust.domain:
         raise CertificateError(f"{path} already contains a bundle for another cluster; {hint}")
     if old.certificate.name != name:

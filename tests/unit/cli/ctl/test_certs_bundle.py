@@ -149,7 +149,10 @@ def test_unrelated_files_are_not_overwritten(certs: CertsCli) -> None:
     other.run_ok("cluster", "n1")
     other.run_ok("client", "web", "--bundle=other.dkvkey")
     certs.run_ok("client", "db", "--bundle=db.dkvkey")
+    Path("cut.dkvkey").write_bytes(Path("db.dkvkey").read_bytes()[:-100])
+    Path("cut.dkvkey").chmod(0o600)
     for name, message in {
+        "cut.dkvkey": "choose another file name, or move the existing file",
         "certs/authority.key": "is not a bundle",
         "certs/trust": "is not a bundle",
         "other.dkvkey": "contains a bundle for another cluster",
