@@ -67,8 +67,8 @@ class Worker:
     def __init__(self, name: str, source: Path, stack: ExitStack) -> None:
         self._name = name
         # A new checkout has no bytecode, and its nodes should start like the working tree's.
-        for package in _PACKAGES:
-            compileall.compile_dir(source / package, quiet=1)
+        for package in (*_PACKAGES, "services"):
+            compileall.compile_dir(source / package, quiet=2)
         self._process = subprocess.Popen(
             [sys.executable, "-P", _WORKER_SCRIPT],
             env=os.environ

@@ -34,15 +34,18 @@ _WINDOWS_PATHS = [
         "unit/cli/ctl",
         "unit/cli/test_help_texts.py",
         "unit/cli/test_output.py",
-        "unit/dkv/admin",
-        "unit/dkv/backup",
         "unit/dkv/client",
         "unit/dkv/host/test_output_files.py",
         "unit/dkv/recipes",
         "unit/dkv/security",
         "unit/dkv/testing",
+        "unit/services/admin",
+        "unit/services/backup",
+        "unit/services/certs",
     )
 ]
+# Otherwise a move would silently take tests out of their suite.
+assert all(path.exists() for path in _CONTAINER_PATHS + _WINDOWS_PATHS)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

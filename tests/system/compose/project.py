@@ -36,9 +36,9 @@ _NEXT_RELEASE_DOCKERFILE = """\
 FROM {image}
 USER root
 COPY source /source
-RUN installed=$(python3 -c "import dkv; print(dkv.__path__[0])") && cd /source/dkv \\
-    && for file in $(find . -name '*.py'); do cat "$file" >>"$installed/$file"; done \\
-    && python3 -m compileall -q "$installed"
+RUN site=$(python3 -c "import site; print(site.getsitepackages()[0])") && cd /source \\
+    && for file in $(find . -name '*.py'); do cat "$file" >>"$site/${{file#./actors/}}"; done \\
+    && python3 -m compileall -q "$site/dkv" "$site/dkv_actors"
 USER dkv
 """
 

@@ -65,7 +65,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-def test_wheel_contains_three_packages_and_their_data_files(project: Path) -> None:
+def test_wheel_contains_four_packages_and_their_data_files(project: Path) -> None:
     (wheel,) = project.glob("*.whl")
     names = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
     assert {name.partition("/")[0] for name in names} == {

@@ -36,7 +36,7 @@ def checked_workload(
     """Run the workload with the client library from the source tree `source`."""
     process = subprocess.Popen(
         [sys.executable, *PYTHON_ARGUMENTS],
-        env=os.environ | {"PYTHONPATH": f"{source}:{ROOT}"},
+        env=os.environ | {"PYTHONPATH": f"{source}:{source}/actors:{source}/services:{ROOT}"},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
