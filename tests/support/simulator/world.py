@@ -89,7 +89,7 @@ from tests.support.stores import (
 ACTORS = (Local.CONSENSUS, Local.LOG, Local.STATE_MACHINE, Local.GATEWAY)
 EPOCH_MS = 1_800_000_000_000  # The Unix time at which virtual time begins.
 _CONSENSUS = Local.CONSENSUS  # Enum lookups are slow.
-_SLOW_SYNC_RATE = 0.1  # The fraction of state.db commits that take up to two seconds.
+_SLOW_SYNC_RATE = 0.1  # The fraction of state.db commits that take up to `slow_commit_us`.
 OutcomesCallback = Callable[[list[Outcome]], None]
 
 
@@ -246,6 +246,7 @@ class World(AdminMixin, Network):
         self.exits: list[tuple[str, str]] = []
         self.all_versions: dict[int, Any] = {}  # Every key version that was ever stored.
         self.invariants = Invariants(seed, self.nodes)
+        self.slow_commit_us = 2 * SECOND
         self._trace = blake2b(digest_size=16) if traced else None
         # Called with (node, actor, message). Returning False drops the message.
         self.message_filter: Callable[[str, Local, Any], bool] = accept_all
@@ -337,7 +338,7 @@ class World(AdminMixin, Network):
             self.deliver(node.name, Local.STATE_MACHINE, StateCommitted())
 
         is_slow = self.rng.random() < _SLOW_SYNC_RATE
-        self.after(self.random_int(200, 2 * SECOND if is_slow else 3_000), on_synced)
+        self.after(self.random_int(200, self.slow_commit_us if is_slow else 3_000), on_synced)
 
     def crash(self, name: str) -> None:
         """Cut the node's power, which loses unsynced writes and all messages between its actors."""

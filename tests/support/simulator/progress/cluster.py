@@ -121,6 +121,8 @@ class Cluster:
             traced=False,
         )
         self.world = world
+        # Progress is promised only on disks that sync within the election timeout.
+        world.slow_commit_us = min(world.slow_commit_us, world.timing.election_us_min)
         world.limit_links(conditions.bytes_per_s, conditions.round_trip_us)
         for node in world.nodes.values():
             node.spec = update_spec(node.spec, policy=limits or StorageLimits())
