@@ -15,8 +15,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from tests.simulation.random.pool import Failure, run_all
 from tests.support.host.cores import count_cores
+from tests.support.simulator.randomized.plan import generate_plan
 from tests.support.simulator.randomized.report import Totals
-from tests.support.simulator.scripting.seeds import explain_seed
+from tests.support.simulator.scripting.seeds import explain_seed, run_plan
 
 MAX_FAILURES = 20  # Further failures would most likely be duplicates.
 
@@ -64,8 +65,9 @@ def main() -> int:
     missing = totals.missing()
     if missing:
         console.print(f"FAILED: too few seeds had {', '.join(missing)}; coverage is too low")
-    if failures:
-        _print_shrunk_script(console, failures[0])
+    # A check for progress has no faults to shrink.
+    if shrinkable := next((f for f in failures if run_plan(generate_plan(f.seed))), None):
+        _print_shrunk_script(console, shrinkable)
     console.print(f"{len(failures)} seeds failed" if failures else "every seed passed")
     return 1 if failures or missing else 0
 
