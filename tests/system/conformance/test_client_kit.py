@@ -179,7 +179,8 @@ def test_reference_client_conforms() -> None:
 @pytest.mark.timeout(600)
 def test_python_client_conforms() -> None:
     verdicts = run_kit("library")
-    assert [v for v in verdicts if v.outcome not in (PASSED, SKIPPED)] == []
+    broken = [v for v in verdicts if v.outcome not in (PASSED, SKIPPED)]
+    assert not broken, str(broken)  # pytest would truncate the transcripts.
     # These rules cover writes without a session, and are skipped for this client.
     assert {v.rule for v in verdicts if v.outcome == SKIPPED} == {"C61", "C62"}
 
