@@ -1,5 +1,5 @@
 # frozen_string_literal: true
 
 module Dkv
-  VERSION = "1.0.0.rc1"
+  VERSION = "1.0.0"
 end
