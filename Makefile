@@ -25,7 +25,7 @@ GROUPS := test docs dev plots release build audit
 .PHONY: compose-up compose-restore compose-rotate compose-down
 .PHONY: bindings docs docs-serve screenshots
 .PHONY: bench bench-check bench-scale bench-tail bench-backup bench-links bench-api-server bench-plots wheel
-.PHONY: check-docs check-javascript check-types check-workflows check-generated packages pins audit
+.PHONY: check-docs check-javascript check-types check-workflows check-generated image packages pins audit
 .PHONY: regenerate regenerate-proto regenerate-manifest
 
 FROM ?= 1
@@ -219,10 +219,23 @@ wheel: $(INSTALLED)-runtime  ## Build dist/*.whl: dkv and its dependencies, incl
 	@$(BIN)/pip wheel --quiet --disable-pip-version-check --use-pep517 --wheel-dir dist '.[etcd,backup]'
 	@ls dist
 
-packages: $(INSTALLED)-release  ## Build and check what a release publishes: source archive and wheel.
-	@rm -rf build/packages
+VERSION = $(shell sed -n 's/^version = "\(.*\)"$$/\1/p' pyproject.toml)
+REPOSITORY := dkv
+
+image:  ## Build the container image for this machine's architecture, tagged with the version: REPOSITORY=dkv.
+	@base=$$(sh compose/base.sh "$(BASE_IMAGE)") \
+		&& docker build --file compose/Dockerfile --build-arg "BASE_IMAGE=$$base" $(IMAGE_OPTIONS) \
+			--label org.opencontainers.image.version=$(VERSION) --tag $(REPOSITORY):$(VERSION) .
+	@docker run --rm $(REPOSITORY):$(VERSION) --version | grep -F $(VERSION)
+
+packages: $(INSTALLED)-release image  ## Build all that a release publishes: that image, and in build/packages/ the wheel, source archive and chart (needs Helm).
+	@rm -rf build/packages build/chart
 	@$(BIN)/python -m build --quiet --outdir build/packages
 	@$(BIN)/twine check --strict build/packages/*
+	@cp -R kubernetes/dkv build/chart
+	@sed 's|^  repository: dkv$$|  repository: $(REPOSITORY)|' kubernetes/dkv/values.yaml >build/chart/values.yaml
+	@helm package build/chart --destination build/packages
+	@cd build/packages && sha256sum dkv-* | tee SHA256SUMS
 
 RESOLVE := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 \
 	--no-annotate --custom-compile-command 'make pins'

@@ -18,7 +18,7 @@ jobs:
   files:
     name: Wheel, source archive and chart
     runs-on: ubuntu-24.04
-    timeout-minutes: 15
+    timeout-minutes: 30
     steps:
       - uses: actions/checkout@v6
         with:
@@ -30,11 +30,7 @@ jobs:
             echo "::error::Cannot release tag $GITHUB_REF_NAME with version $version. The tag must be vX.Y.Z and match a non-dev version in pyproject.toml."
             exit 1
           fi
-      - run: make packages
-      - name: Package the chart, with the published image as its default
-        run: |
-          sed -i "s|^  repository: .*|  repository: ghcr.io/${GITHUB_REPOSITORY,,}|" kubernetes/dkv/values.yaml
-          helm package kubernetes/dkv --destination build/packages
+      - run: make packages REPOSITORY="ghcr.io/${GITHUB_REPOSITORY,,}"
       - uses: actions/upload-artifact@v7
         with:
           name: packages
@@ -64,11 +60,8 @@ jobs:
           persist-credentials: false
       - name: Build the image
         run: |
-          docker build --file compose/Dockerfile --tag dkv \
-            --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" \
-            --label "org.opencontainers.image.version=${GITHUB_REF_NAME#v}" \
-            --label "org.opencontainers.image.revision=$GITHUB_SHA" .
-          docker run --rm dkv --version | grep -F "${GITHUB_REF_NAME#v}"
+          source=org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY
+          make image IMAGE_OPTIONS="--label $source --label org.opencontainers.image.revision=$GITHUB_SHA"
       - name: Push the image
         env:
           ARCHITECTURE: ${{ matrix.architecture }}
@@ -76,7 +69,7 @@ jobs:
         run: |
           image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}-$ARCHITECTURE
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
-          docker tag dkv "$image"
+          docker tag "dkv:${GITHUB_REF_NAME#v}" "$image"
           docker push "$image"
 
   registry:
@@ -112,12 +105,11 @@ jobs:
       - uses: actions/download-artifact@v8
         with:
           name: packages
-      - name: Create the release with checksums
+      - name: Create the release
         env:
           GH_TOKEN: ${{ github.token }}
           PRERELEASE: ${{ contains(github.ref_name, 'rc') }}
         run: |
-          sha256sum dkv-* >SHA256SUMS
           gh release create "$GITHUB_REF_NAME" dkv-* SHA256SUMS --repo "$GITHUB_REPOSITORY" \
             --verify-tag --prerelease="$PRERELEASE" --title "dkv ${GITHUB_REF_NAME#v}" \
             --notes "[Changelog and upgrade notes]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)"

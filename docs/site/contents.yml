@@ -85,6 +85,7 @@ subtrees:
       - file: docs/correctness
       - file: docs/benchmarks
       - file: CONTRIBUTING
+      - file: docs/first-release
       - file: SECURITY
       - file: docs/decisions/README
         entries:
