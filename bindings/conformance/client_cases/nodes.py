@@ -16,7 +16,7 @@ from bindings.conformance.case import (
     reject,
 )
 from bindings.conformance.fake_node import FakeReply, ReceivedOp
-from bindings.conformance.harness import HOST, Harness, free_port
+from bindings.conformance.harness import HOST, Harness
 from dkv._limits import KIB
 
 _WRITES = 8
@@ -38,7 +38,7 @@ _LARGE_WRITE_REPLY_S = 2.0
 @client_case("C40", node_count=2)
 def first_endpoint_is_down(harness: Harness) -> None:
     """Check that the client skips an endpoint that refuses connections."""
-    harness.endpoints = [f"{HOST}:{free_port()}", *harness.endpoints]
+    harness.endpoints = [f"{HOST}:{harness.reserve_port()}", *harness.endpoints]
     for index in range(3):
         expect_ok(harness, harness.call("put", key=b"k", value=b"%d" % index), "a put request")
     expect_ok(harness, harness.call("get", key=b"k"), "a get request")

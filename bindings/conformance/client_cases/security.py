@@ -22,7 +22,7 @@ from bindings.conformance.case import (
 )
 from bindings.conformance.credentials import TestFiles, TestServer
 from bindings.conformance.driver import ConformanceError
-from bindings.conformance.harness import HOST, Harness, free_port
+from bindings.conformance.harness import HOST, Harness
 
 _LONG_TIMEOUT_MS = 8_000
 _FAIL_FAST_S = 1.5
@@ -221,7 +221,7 @@ def server_key_changes(harness: Harness) -> None:
 def reconnects_after_wrong_protocol(harness: Harness) -> None:
     """Let an HTTP server accept two connections on the port before the node starts there."""
     harness.stop_node("n1")
-    harness.ports["n1"] = free_port()
+    harness.ports["n1"] = harness.reserve_port()
     harness.endpoints = [harness.address("n1")]
     http_server = socket.create_server((HOST, harness.ports["n1"]))
     http_server.setblocking(False)
@@ -247,7 +247,7 @@ def reconnects_after_wrong_protocol(harness: Harness) -> None:
 @client_case("C36")
 def dead_server_and_wrong_key_are_distinguished(harness: Harness) -> None:
     """Check that a refused connection and a failed handshake produce different messages."""
-    dead = free_port()
+    dead = harness.reserve_port()
     alive = harness.ports["n1"]
     harness.stop_node("n1")
     harness.start_node("n1", harness.credentials.next_server)
@@ -376,7 +376,7 @@ def secret_key_is_never_sent(harness: Harness) -> None:
 def bundle_endpoints_are_the_default(harness: Harness) -> None:
     """Check that the bundle's endpoints are used unless the caller overrides them."""
     harness.kill_driver()
-    dead = f"{HOST}:{free_port()}"
+    dead = f"{HOST}:{harness.reserve_port()}"
     alive = harness.address("n1")
     harness.files = harness.credentials.bundle(f"{dead},{alive}")
     harness.endpoints = []
