@@ -13,6 +13,7 @@ import click
 
 from dkv._errors import Misconfigured
 from dkv._host.clock import now_ms
+from dkv._host.users import as_caller
 from dkv_cli.parameter_types import DURATION, FILE, FILE_OR_DIRECTORY, IDENTIFIER, Integer
 from dkv_services.backup.encryption import (
     AgeIdentity,
@@ -86,10 +87,14 @@ TIME = Time()
 
 def load_identities(paths: Sequence[Path]) -> tuple[AgeIdentity, ...]:
     """Read the files of --identity, or raise a usage error."""
+    identities: list[AgeIdentity] = []
     try:
-        return tuple(identity for path in paths for identity in read_identities(path))
+        for path in paths:
+            with as_caller(path):
+                identities += read_identities(path)
     except Misconfigured as error:
         raise click.BadParameter(str(error), param_hint="'--identity'") from None
+    return tuple(identities)
 
 
 url_argument = click.argument("url", type=URL, envvar="DKV_BACKUP_URL")

@@ -20,6 +20,7 @@ from dkv_cli.parameter_types import DIRECTORY, FILE
 from dkv_services.formatting.text import format_count
 from dkv_services.restore.member import generate_restore_id
 from dkv_services.restore.new_directory import begin_restore
+from dkv_services.restore.owner import as_node_user
 from dkv_services.restore.quorum_loss import (
     Loss,
     Survivor,
@@ -65,7 +66,9 @@ def recover(
     --save FILE writes a backup of one directory, including all entries in its log. If FILE is -,
     writes to standard output. Use `dkv restore FILE` to create a new cluster from the backup.
     --new-data-dir NEWDIR creates the data directory of one of its members directly. The others
-    start empty.
+    start empty. As with `dkv restore`, root writes it as the user who owns it or its parent.
+
+    The command works on temporary copies, in NEWDIR or else in TMPDIR.
     """
     if params["reset_access"] and not new_directory:
         raise Misconfigured("--reset-access requires --new-data-dir; or pass it to `dkv restore`")
@@ -86,13 +89,17 @@ def recover(
             raise Misconfigured(
                 "--new-data-dir is one of the surviving directories; choose another"
             )
+        click.get_current_context().with_resource(as_node_user(new_directory, options.key_file))
         begin_restore(new_directory)
         options.check_member_certificates()
-    source_directory = _choose_directory(directories, source, strict=bool(new_directory or file))
-    with tempfile.TemporaryDirectory(prefix="dkv-recover-") as temp_directory:
-        backup = file or Path(temp_directory) / "backup.dkv"
+    # The data volume is made for this much data, and may be encrypted, whereas /tmp may be neither.
+    with tempfile.TemporaryDirectory(prefix="dkv-recover-", dir=new_directory) as temp_directory:
+        scratch = Path(temp_directory)
+        strict = bool(new_directory or file)
+        source_directory = _choose_directory(directories, source, scratch, strict=strict)
+        backup = file or scratch / "backup.dkv"
         if new_directory or file:
-            _save(source_directory, backup)
+            _save(source_directory, backup, scratch)
         if new_directory and seed:
             click.echo()
             restore_member(
@@ -110,8 +117,8 @@ def _check_outputs(file: Path | None, new_directory: Path | None) -> None:
             )
 
 
-def _save(directory: Path, file: Path) -> None:
-    survivor = back_up_directory(directory, file)
+def _save(directory: Path, file: Path, scratch: Path) -> None:
+    survivor = back_up_directory(directory, file, scratch)
     keys = format_count(survivor.keys, "key")
     click.echo(f"\nRecovered {keys} at revision {survivor.revision} from {directory}.")
     if survivor.unconfirmed_entries:
@@ -121,7 +128,9 @@ def _save(directory: Path, file: Path) -> None:
         )
 
 
-def _choose_directory(directories: tuple[Path, ...], source: Path | None, *, strict: bool) -> Path:
+def _choose_directory(
+    directories: tuple[Path, ...], source: Path | None, scratch: Path, *, strict: bool
+) -> Path:
     """Print a comparison of the directories, and return the one to recover from.
 
     An unusable directory may have held the newest data. If `strict` is set, such a directory is
@@ -129,7 +138,7 @@ def _choose_directory(directories: tuple[Path, ...], source: Path | None, *, str
     """
     if source is not None and source not in directories:
         raise Misconfigured(f"--from {source} must also be listed as a DIR argument")
-    intact, unusable, best = compare_directories(directories)
+    intact, unusable, best = compare_directories(directories, scratch)
     for directory in directories:
         click.echo(f"{directory}")
         if directory in intact and best is not None:

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import click
 
 from dkv._errors import Misconfigured
+from dkv._host.users import as_caller
 from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv_actors.core.kv.access import unpack_access
 from dkv_cli.reset_prompt import confirm_reset, revocations_option, yes_option
@@ -67,7 +68,8 @@ class ResetOptions(NamedTuple):
                 raise Misconfigured("--revocations needs --reset-access")
             return None
         if self.revocations:
-            return AccessReset(read_revocation_file(self.revocations), self.yes)
+            with as_caller(self.revocations):
+                return AccessReset(read_revocation_file(self.revocations), self.yes)
         if certs and (certs / AUTHORITY_KEY_FILE).exists():
             return AccessReset(read_revocations(certs), self.yes)
         raise Misconfigured(

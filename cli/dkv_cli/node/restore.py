@@ -38,6 +38,7 @@ from dkv_services.restore.member import (
     restore_verified,
 )
 from dkv_services.restore.new_directory import begin_restore
+from dkv_services.restore.owner import as_node_user
 from dkv_services.restore.source import RestoreSource, open_verified
 from dkv_services.restore.unattended import MAX_RESTORE_AHEAD_HOURS, UnattendedRestore, resolve_all
 
@@ -116,6 +117,11 @@ class RestoreOptions(NamedTuple):
     certs: Path | None
     peer_trusted_ca_file: Path | None
     insecure: bool | None
+
+    @property
+    def key_file(self) -> Path | None:
+        """The node's private key in --certs."""
+        return self.certs and self.certs / f"{self.name}.key"
 
     def initial_members(self) -> tuple[str, ...]:
         """Return the member names in --initial-cluster."""
@@ -300,6 +306,9 @@ def restore(
     existing, the others with empty data directories. The cluster becomes available once all of them
     have received the data. If URL is -, a snapshot is read from standard input.
 
+    If you run it as root, the data is written as the user who owns the data directory or its
+    parent. That user needs no access to the backup or to its key.
+
     Keys, values, revisions and access rules are restored. Check the members' clocks first:
     new revisions are derived from the cluster's start time, so that fencing tokens keep increasing.
     Leases restart with their full TTL, and sessions are discarded. The new cluster never
@@ -313,6 +322,8 @@ def restore(
     name = options.name
     directory = data_dir or Path(f"{options.name}.dkv")
     _check_deadline_options(if_empty, until, to_time)
+    key_file = probe.peer_key_file or options.key_file
+    click.get_current_context().with_resource(as_node_user(directory, key_file))
     restore_id = generate_restore_id()
     if until is None:
         begin_restore(directory)

@@ -4,6 +4,7 @@ Modules:
     member: Restores one member. Start here.
     source: Opens and verifies the snapshot or repository to restore.
     new_directory: Writes the data directory.
+    owner: Chooses the user as whom root writes it.
     unattended: Decides whether `dkv restore --if-empty` restores.
     survivors: Compares the data directories that survive a loss of quorum.
     quorum_loss: Salvages the data in one of them.

@@ -14,6 +14,7 @@ from tempfile import TemporaryFile
 from typing import IO, NamedTuple
 
 from dkv._errors import ExitCode, FatalError, Misconfigured
+from dkv._host.users import as_caller
 from dkv_actors.core.kv.access import Access
 from dkv_actors.core.kv.revision_gaps import RevisionGaps
 from dkv_actors.core.kv.version import Version
@@ -26,6 +27,7 @@ from dkv_services.backup.newer_timelines import (
     require_newest_timeline,
     require_single_timeline,
 )
+from dkv_services.backup.object_store import parse_url
 from dkv_services.backup.repository import Repository
 from dkv_services.backup.restore_point import (
     RestorePlan,
@@ -113,21 +115,29 @@ def open_verified(
         StorageError: The backup cannot be downloaded.
         FatalError: The volume cannot be written.
     """
-    if source.keep_revision and not is_snapshot(source.url):
+    location = parse_url(source.url)
+    path = location if isinstance(location, Path) else None
+    with as_caller(path):
+        is_repository = not is_snapshot(source.url)
+    if source.keep_revision and is_repository:
         raise Misconfigured(
             "--keep-revision needs a single snapshot, because a continuous backup may lack the "
             "last writes; stop the applications and take a snapshot, or omit the option"
         )
-    if not is_snapshot(source.url):
+    if is_repository:
         with _open_temporary_file(directory) as file:
             cache = DownloadCache(file, partial(reporter.progress, "Downloading"))
-            repository = Repository(open_store(source.url), source.identities, cache, reporter.warn)
-            yield _verify_point(repository, source, reporter)
+            with as_caller(path):  # The second pass reads only the cache.
+                store = open_store(source.url)
+                repository = Repository(store, source.identities, cache, reporter.warn)
+                backup = _verify_point(repository, source, reporter)
+            yield backup
         return
     with ExitStack() as exit_stack:
-        stream = exit_stack.enter_context(
-            open_snapshot(source.url, source.identities, reporter.warn)
-        )
+        with as_caller(path):
+            stream = exit_stack.enter_context(
+                open_snapshot(source.url, source.identities, reporter.warn)
+            )
         # Open it first, because a mistyped directory also counts as a snapshot.
         if source.target != RestoreTarget() or source.timeline:
             raise Misconfigured(

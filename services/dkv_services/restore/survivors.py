@@ -1,6 +1,7 @@
 """Compare and back up the data directories that survive a loss of quorum.
 
-These functions replay temporary copies, so the originals stay unmodified.
+These functions replay temporary copies, so the originals stay unmodified. They make the copies in
+the directory `scratch`.
 """
 
 import time
@@ -10,6 +11,7 @@ from typing import NamedTuple
 
 from dkv._errors import ExitCode, FatalError
 from dkv._host.output_files import open_output
+from dkv._host.users import as_caller
 from dkv_actors.runtime.storage.inspection import copy_data_directory
 from dkv_services.restore.quorum_loss import (
     Survivor,
@@ -36,7 +38,7 @@ class Comparison(NamedTuple):
     best: Path | None
 
 
-def compare_directories(directories: Iterable[Path]) -> Comparison:
+def compare_directories(directories: Iterable[Path], scratch: Path) -> Comparison:
     """Replay the log of each directory, and find the most up-to-date one.
 
     Raises:
@@ -48,7 +50,7 @@ def compare_directories(directories: Iterable[Path]) -> Comparison:
     for directory in directories:
         try:
             with (
-                copy_data_directory(directory) as copy,
+                copy_data_directory(directory, scratch) as copy,
                 replay_directory(copy) as (survivor, _state),
             ):
                 intact[directory] = survivor
@@ -60,7 +62,7 @@ def compare_directories(directories: Iterable[Path]) -> Comparison:
     return Comparison(intact, unusable, best)
 
 
-def back_up_directory(directory: Path, file: Path) -> Survivor:
+def back_up_directory(directory: Path, file: Path, scratch: Path) -> Survivor:
     """Replay a directory's whole log, write the state to the backup `file`, and summarize it.
 
     Raises:
@@ -68,8 +70,9 @@ def back_up_directory(directory: Path, file: Path) -> Survivor:
         Misconfigured: The backup cannot be written.
     """
     with (
-        copy_data_directory(directory) as copy,
+        copy_data_directory(directory, scratch) as copy,
         replay_directory(copy) as (survivor, state),
+        as_caller(file),
         open_output(file) as stream,
     ):
         save(state, stream, time.time_ns() // 1_000_000, survivor.unconfirmed)

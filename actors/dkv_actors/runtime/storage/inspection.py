@@ -13,6 +13,7 @@ from typing import Any
 
 from dkv._errors import ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
+from dkv._host.users import as_caller
 from dkv_actors.core.kv.access import access_summary
 from dkv_actors.core.kv.incarnation import Incarnation
 from dkv_actors.core.kv.records import ACCESS_RECORD, NONCE_RECORD, Records
@@ -33,8 +34,8 @@ _FILE_PATTERNS = ("log.db*", "state*.db", "state*.db-wal", "watermark")
 
 
 @contextmanager
-def copy_data_directory(directory: Path) -> Iterator[Path]:
-    """Yield a temporary copy of a data directory.
+def copy_data_directory(directory: Path, scratch: Path | None = None) -> Iterator[Path]:
+    """Yield a temporary copy of a data directory, made in `scratch` or else in TMPDIR.
 
     Raises:
         Misconfigured: The path is not a data directory.
@@ -43,16 +44,22 @@ def copy_data_directory(directory: Path) -> Iterator[Path]:
     """
     with ExitStack() as exit_stack:
         try:
-            files = _list_data_files(directory)
-            temp_directory = tempfile.TemporaryDirectory(prefix="dkv-inspect-")
+            with as_caller(directory):
+                files = _list_data_files(directory)
+            temp_directory = tempfile.TemporaryDirectory(prefix="dkv-inspect-", dir=scratch)
             copy = Path(exit_stack.enter_context(temp_directory))
             for file in files:
-                shutil.copyfile(file, copy / file.name)
+                with (
+                    (copy / file.name).open("wb") as target,
+                    as_caller(directory),
+                    file.open("rb") as source,
+                ):
+                    shutil.copyfileobj(source, target)
         except OSError as error:
             raise FatalError(
                 ExitCode.DISK_UNWRITABLE,
                 f"cannot make a temporary copy of {directory}: {error}; check that this user can "
-                "read all its files, and that TMPDIR names a directory with room for them",
+                f"read all its files, and that {scratch or 'TMPDIR'} has room for them",
             ) from error
         yield copy
 

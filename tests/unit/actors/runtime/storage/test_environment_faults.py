@@ -91,7 +91,7 @@ def test_unreadable_log_does_not_complete_a_restore(tmp_path: Path) -> None:
 def test_unreadable_survivor_stops_a_recovery(tmp_path: Path) -> None:
     (tmp_path / "log.db").touch(0)
     with pytest.raises(FatalError) as caught:
-        compare_directories([tmp_path])
+        compare_directories([tmp_path], tmp_path)
     assert_environment_fault(caught.value)
 
 

@@ -1,0 +1,140 @@
+"""Root runs `dkv restore` and `dkv recover` for a node that has a user of its own.
+
+The commands run in other processes, because a change of user applies to all threads.
+"""
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from dkv._errors import ExitCode
+from dkv_services.backup.directory_store import DirectoryStore
+from dkv_services.backup.encryption import AgeIdentity
+from tests.support.backup.sample_backup import BACKUP
+from tests.support.backup.scripted_history import ScriptedHistory
+from tests.support.backup.survivors import LONG_LOG, SHORT_LOG, create_directory
+from tests.support.host.platforms import linux_only
+from tests.support.host.privileges import WITHOUT_CAPABILITIES, privileges
+from tests.support.host.scratch import scratch_directory
+
+pytest.importorskip("pyrage", reason="pyrage is not installed")
+pytestmark = [pytest.mark.ci, linux_only("setpriv")]
+
+USER = 54321
+AS_USER = ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups")
+DKV = (sys.executable, "-m", "dkv_cli.node.main")
+CLUSTER = ("--name=n1", "--initial-cluster=n1=a,n2=b", "--insecure")
+RESTORE = (*DKV, "restore", *CLUSTER, "--data-dir=lib/n1")
+RECOVER = (*DKV, "recover", *CLUSTER, "--new-data-dir=lib/n1")
+
+
+def run(*command: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+
+
+def give_to_user(path: str) -> None:
+    subprocess.run(["chown", "-R", f"{USER}:{USER}", path], check=True)
+
+
+@pytest.fixture(autouse=True)
+def _host(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Enter a directory that has root's private `home`, and `lib`, which belongs to the user."""
+    with privileges(), scratch_directory() as directory:
+        directory.chmod(0o755)
+        monkeypatch.chdir(directory)
+        if run(*AS_USER, sys.executable, "-c", "import dkv_cli").returncode:
+            pytest.skip("needs root, and a checkout and a Python that other users can read")
+        Path("home").mkdir(mode=0o700)
+        Path("lib").mkdir(mode=0o700)
+        give_to_user("lib")
+        identity = AgeIdentity.generate()
+        identity.save(Path("home/key"))
+        store = DirectoryStore(Path("home/repository"))
+        history = ScriptedHistory(store, recipients=(identity.recipient,))
+        history.append_segment()
+        os.link(f"home/repository/{history.first_base.name}", "home/backup.dkv.age")
+        Path("home/backup.dkv").write_bytes(BACKUP)
+        Path("home/revoked").touch()
+        create_directory(Path("home/survivor"), LONG_LOG)
+        yield
+
+
+def assert_user_can_start_node(result: subprocess.CompletedProcess[str]) -> None:
+    assert result.returncode == 0, result.stdout
+    statuses = [path.stat() for path in Path("lib").rglob("*")]
+    assert {(status.st_uid, status.st_gid) for status in statuses} == {(USER, USER)}
+    assert "Data directory OK" in run(*AS_USER, *DKV, "inspect", "lib/n1").stdout
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "home/repository --identity=home/key",
+        "home/backup.dkv.age --identity=home/key",
+        "home/backup.dkv --reset-access --revocations=home/revoked --yes",
+    ],
+)
+def test_restore_reads_as_root_and_writes_as_the_user(arguments: str) -> None:
+    assert_user_can_start_node(run(*RESTORE, *arguments.split()))
+
+
+@pytest.mark.parametrize("options", [(), ("--save=home/saved.dkv",)])
+def test_recover_reads_survivors_of_both_owners(options: tuple[str, ...]) -> None:
+    create_directory(Path("lib/old"), SHORT_LOG)
+    give_to_user("lib")
+    give_to_user("home/survivor")  # As `rsync -a` leaves it. The user still cannot reach it.
+    result = run(*RECOVER, "lib/old", "home/survivor", *options)
+    assert "Most up-to-date directory: home/survivor" in result.stdout
+    assert_user_can_start_node(result)
+
+
+def test_failed_restore_leaves_a_mark_that_the_user_owns() -> None:
+    assert "does not exist" in run(*RESTORE, "home/missing").stdout
+    assert Path("lib/n1/unfinished").stat().st_uid == USER
+
+
+@pytest.mark.parametrize(("link", "target"), [("n1", "home"), ("n1/lock", "home/backup.dkv")])
+def test_link_cannot_make_root_write(link: str, target: str) -> None:
+    Path("lib", link).parent.mkdir(exist_ok=True)
+    give_to_user("lib")
+    Path("lib", link).symlink_to(Path(target).absolute())
+    files = set(Path("home").iterdir())
+    assert "Permission denied" in run(*RESTORE, "home/backup.dkv").stdout
+    assert set(Path("home").iterdir()) == files
+    assert Path("home/backup.dkv").read_bytes() == BACKUP
+
+
+@pytest.mark.parametrize(
+    ("command", "target"),
+    [(RESTORE, "backup.dkv"), (RESTORE, "repository"), (RECOVER, "survivor")],
+    ids=["snapshot", "repository", "survivor"],
+)
+def test_link_cannot_make_root_read(command: tuple[str, ...], target: str) -> None:
+    Path("lib/link").symlink_to(Path("home", target).absolute())
+    options = ["--identity=home/key"] if command is RESTORE else []
+    assert "Permission denied" in run(*command, "lib/link", *options).stdout
+    assert not Path("lib/n1/log.db").exists()
+
+
+def test_root_does_not_keep_the_data_of_a_node_whose_key_is_the_users() -> None:
+    assert run(sys.executable, "-m", "dkv_cli.ctl.main", "certs", "cluster", "n1").returncode == 0
+    give_to_user("certs")
+    options = ("--name=n1", "--initial-cluster=n1=a", "--certs=certs", "--data-dir=new/n1")
+    refusal = run(*DKV, "restore", "home/backup.dkv", *options)
+    assert refusal.returncode == ExitCode.MISCONFIGURED
+    assert not Path("new").exists()
+    remedy = refusal.stdout.split("`")[1]
+    assert run(*remedy.split()).returncode == 0
+    assert run(*DKV, "restore", "home/backup.dkv", *options).returncode == 0
+    assert Path("new/n1/log.db").stat().st_uid == USER
+
+
+def test_root_that_cannot_change_its_user_writes_nothing() -> None:
+    Path("lib").chmod(0o777)
+    result = run(*WITHOUT_CAPABILITIES, *RESTORE, "home/backup.dkv")
+    assert f"cannot switch to the user {USER}" in result.stdout
+    assert not Path("lib/n1").exists()
