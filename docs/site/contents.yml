@@ -74,6 +74,9 @@ subtrees:
           - file: docs/reference/testing
           - file: docs/reference/lowlevel
       - file: docs/operations/reference
+      - file: docs/operations/installation-reference
+      - file: docs/operations/backup-reference
+      - file: docs/operations/restore-reference
       - file: docs/limits
       - file: docs/protocol
       - file: docs/stability

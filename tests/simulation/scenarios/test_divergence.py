@@ -93,7 +93,9 @@ def get_diverged_members(world: World) -> list[str]:
     assert leader is not None
     members = world.call_admin(leader, "member_list").members
     names = sorted(
-        member.name for member in members if "Replicas differ" in problem_seen_by_leader(member)
+        member.name
+        for member in members
+        if "#dkvreplicasdiverged" in problem_seen_by_leader(member)
     )
     node = world.nodes[leader]
     assert node.actors is not None

@@ -28,9 +28,10 @@ pytestmark = [
 ROOT = Path(__file__).parents[3]
 EXPECTED_PAGES = {
     "backup": "operations/backup",
+    "disaster recovery": "operations/restore",
     "point in time restore": "operations/restore",
-    "audit trail": "operations/backup",
-    "s3": "operations/backup",
+    "audit trail": "operations/backup-reference",
+    "s3": "operations/backup-reference",
     "add member": "operations/members",
     "lost quorum": "operations/restore",
     "rbac": "access-control",

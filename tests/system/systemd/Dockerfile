@@ -2,7 +2,7 @@
 ARG BASE_IMAGE
 FROM ${BASE_IMAGE}
 RUN apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
-    dbus make openssh-client openssh-server procps sudo systemd
+    dbus make openssh-client openssh-server procps systemd
 # These units would configure the kernel or the devices, which belong to the Docker host.
 RUN systemctl mask systemd-udevd.service systemd-udev-trigger.service systemd-sysctl.service \
     systemd-modules-load.service modprobe@.service systemd-binfmt.service systemd-pstore.service \

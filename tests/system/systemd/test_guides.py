@@ -3,6 +3,7 @@
 The tests share one installation. Each starts with four healthy members and a backup agent.
 """
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -10,15 +11,16 @@ import pytest
 from tests.support.external.docker import find_base_image
 from tests.support.external.external_commands import MissingPrerequisiteError, eventually
 from tests.support.processes.machine import Step, read_steps
+from tests.support.project.markdown import ROOT, parse
 from tests.system.systemd.hosts import Host, Site
 
 INSTALLATION = read_steps("operations/installation.md")
+RESTORE = read_steps("operations/restore.md")
 RENEWAL = "Renew the certificates"
-OWNERSHIP = "File locations and ownership"
 
 
 def section(heading: str) -> list[Step]:
-    steps = [step for step in INSTALLATION if step.heading == heading]
+    steps = [step for step in (*INSTALLATION, *RESTORE) if step.heading == heading]
     assert steps, heading
     return steps
 
@@ -30,7 +32,7 @@ def install(site: Site) -> None:
                 host.run(step.commands.replace("n1", host.name))
             for host in site.initial_members:
                 host.wait_for_log(" ready: ")
-        elif step.heading not in (RENEWAL, OWNERSHIP):
+        elif step.heading != RENEWAL:
             site.run(step)
 
 
@@ -131,7 +133,7 @@ def test_stopped_node_can_be_inspected(site: Site) -> None:
     n1 = site.hosts[0]
     n1.run("systemctl stop dkv@n1")
     assert n1.unit_property("Result") == "success"
-    assert "Data directory OK" in site.run(*section(OWNERSHIP))
+    assert "Data directory OK" in site.run(*read_steps("operations/installation-reference.md"))
     n1.run("systemctl start dkv@n1")
     wait_until_healthy(site)
 
@@ -151,44 +153,67 @@ def test_certificates_are_renewed_without_restart(site: Site) -> None:
     put_and_back_up(site, "after-renewal")
 
 
-def drill(site: Site, start: Step, check: Step, clean_up: Step) -> None:
+def test_drill(site: Site) -> None:
+    fetch, start, check, clean_up = section("Test a backup")
     put_and_back_up(site, "before-drill")
+    site.run(fetch)
     with site.workstation.second_terminal(start.commands):
         eventually(lambda: "greeting" in site.run(check), "the drill's cluster has the key")
     site.run(clean_up)
 
 
+def assert_prints_example(output: str, start: str) -> None:
+    """Compare the output with the guide's example that begins with `start`, apart from numbers."""
+    tokens = parse(ROOT / "docs/operations/restore.md")
+    (example,) = (t.content for t in tokens if t.info == "text" and t.content.startswith(start))
+    number = r"\b[0-9a-f]{32}\b|\b\d[\d.,:TZ-]*( (key|snapshot|segment)s?| \w?i?B)?"
+    assert re.sub(number, "N", example).strip() in re.sub(number, "N", output)
+
+
 def test_restore_from_each_kind_of_source(site: Site) -> None:
     """This test must be the last, because it leaves three members and several timelines."""
-    steps = read_steps("operations/restore.md")
-    disable, stop, from_repository, from_snapshot, from_survivors, start, check, *rest = steps
+    (choose,) = section("Choose a restore point")
+    (stop,) = section("1. Stop the nodes")
+    copy_key, from_repository, from_snapshot = section("2. Restore one member")
+    (start,) = section("3. Start the nodes")
+    (check,) = section("4. Check the cluster")
     workstation = site.workstation
     n1, _, n3 = site.initial_members
 
-    drill(site, *rest)
-    put_and_back_up(site, "after-drill")
-    site.run(disable, stop)
-    # The files are missing, so dkv does not even run. The operator starts the nodes regardless.
+    put_and_back_up(site, "yesterday")
+    # The backup is only minutes old, so this moment stands in for 24 hours ago.
+    yesterday = n1.run("date --utc +%FT%T.%3NZ")
+    from_repository = from_repository._replace(
+        commands=from_repository.commands.replace("24h", yesterday)
+    )
+    put_and_back_up(site, "today")
+    assert_prints_example(site.run(choose), "Timeline")
+    site.run(stop)
+    stop = stop._replace(place=start.place)  # From now on, n4 is not a member.
+    # The key is missing, so the restore fails. The operator starts the nodes regardless.
     assert n1.attempt(from_repository.commands).returncode != 0
     site.run(start)
     for host in site.initial_members:
         host.wait_for_log(" joining: ")
     assert workstation.attempt("dkvctl list --consistency serializable").returncode != 0
 
-    workstation.run("scp certs/backup.identity docs/systemd/dkv-backup.env root@n1:")
-    n1.run(stop.commands + from_repository.commands + start.commands)
-    site.run(check)
-    assert workstation.run("dkvctl get greeting") == "after-drill"
+    def restore(*steps: Step) -> str:
+        output = site.run(*steps)
+        # Check this first, because systemd would correct the owner when it starts the node.
+        assert not n1.run("find /var/lib/dkv ! -user dkv -o ! -group dkv")
+        site.run(start, check)
+        return output
+
+    n1.run(stop.commands)
+    assert_prints_example(restore(copy_key, from_repository), "Restored")
+    assert workstation.run("dkvctl get greeting") == "yesterday"
 
     workstation.run("dkvctl put greeting saved; dkvctl snapshot save backup.dkv")
     workstation.run("dkvctl put greeting lost; scp backup.dkv root@n1:")
-    site.run(disable, stop, from_snapshot, start, check)
+    restore(stop, from_snapshot)
     assert workstation.run("dkvctl get greeting") == "saved"
 
     workstation.run("dkvctl put greeting survived; dkvctl check hash")
-    site.run(disable, stop)
-    survivor = max(n3.run("ls -d /var/lib/dkv/n3.old-*").split())
-    n1.run(f"mkdir /var/lib/dkv/survivors; scp -r root@n3:{survivor} /var/lib/dkv/survivors")
-    site.run(from_survivors, start, check)
+    n3.run("rm -r /var/lib/dkv/n3.old-*")
+    restore(stop, *section("Recover from permanent quorum loss"))
     assert workstation.run("dkvctl get greeting") == "survived"
-    assert not n1.run("find /var/lib/dkv -user root")

@@ -149,7 +149,7 @@ class StateHashChecker:
             message = (
                 f"data inconsistency detected: the state hashes of {', '.join(names)} differ and "
                 "no majority agrees, so clients may read different values from different "
-                'members. See "Replicas differ" in docs/operations/restore.md'
+                "members. See docs/operations/runbooks.md#dkvreplicasdiverged"
             )
             self._raft.send(
                 Local.EVENT_LOOP,

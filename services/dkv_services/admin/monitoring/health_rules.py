@@ -14,7 +14,7 @@ from dkv_services.formatting.text import format_count, format_size
 
 _DIVERGED_MESSAGE = (
     "has data that differs from another member's, and neither copy has a majority; "
-    'see "Replicas differ" in docs/operations/restore.md'
+    "see docs/operations/runbooks.md#dkvreplicasdiverged"
 )
 
 

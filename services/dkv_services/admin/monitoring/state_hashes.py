@@ -108,7 +108,7 @@ def require_agreement(nodes: Sequence[NodeHash]) -> None:
             message = (
                 f"hash mismatch: {names} have different data, and no majority agrees on a hash"
             )
-        raise UnhealthyError(f'{message}; see "Replicas differ" in docs/operations/restore.md')
+        raise UnhealthyError(f"{message}; see docs/operations/runbooks.md#dkvreplicasdiverged")
     if missing:
         raise UnreachableError(
             f"{missing} of {len(nodes)} nodes did not return a hash, so the check is incomplete"
