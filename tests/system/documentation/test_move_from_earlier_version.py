@@ -1,6 +1,6 @@
-"""Runs the commands of "Move from 0.5" in the changelog on three hosts and a workstation.
+"""Follows "Move from an earlier version" in the changelog on three hosts and a workstation.
 
-The current version stands in for the old cluster, and a snapshot that 0.5.0 wrote replaces its own.
+The current version stands in for the old cluster. A snapshot of the old version replaces its own.
 """
 
 from collections.abc import Iterator
@@ -10,15 +10,19 @@ from pathlib import Path
 import pytest
 
 from tests.support.backup.version_0_5 import read_file
+from tests.support.compatibility.releases import RELEASES
 from tests.support.processes.machine import Machine, Step, machine_skip_reason, read_steps
 from tests.support.processes.ports import free_ports
 
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
+
 HOSTS = ("n1", "n2", "n3")
-# `remote root@HOST PATH` prints where a host's path is. The guides use `ssh` only for `mkdir -p`.
+# `remote root@HOST PATH` prints where a host's path is. The commands that the guides run with `ssh`
+# consist of a program, one option and paths.
 _WORKSTATION_SCRIPTS = {
     "make": "mkdir -p dist; touch dist/dkv.whl; python3 -m venv",
     "remote": "case $2 in /*) echo $HOSTS/${1#root@}$2;; *) echo $HOSTS/${1#root@}/root/$2;; esac",
-    "ssh": "to=$1; shift 3; for path; do mkdir -p $(remote $to $path); done",
+    "ssh": 'to=$1 command="$2 $3"; shift 3; $command $(for path; do remote $to $path; done)',
     "scp": "for to; do :; done\n"
     'while [ $# -gt 1 ]; do cp "$1" $(remote ${to%%:*} ${to#*:})/; shift; done',
 }
@@ -40,7 +44,8 @@ def machines(tmp_path: Path) -> Iterator[list[Machine]]:
 
 def run_steps(machines: list[Machine], *steps: Step) -> None:
     for step in steps:
-        selected = [machine for machine in machines if machine.name in step.place]
+        named = [machine for machine in machines if machine.name in step.place]
+        selected = machines[1:] if step.place.startswith("On every") else named
         assert selected, step
         for machine in selected:
             # `--lock` prompts for a passphrase, which needs a terminal.
@@ -70,18 +75,43 @@ def start_old_cluster(machines: list[Machine]) -> str:
     return endpoint
 
 
-@pytest.mark.nightly
-@pytest.mark.timeout(900)
-def test_procedure_moves_keys_and_grants(machines: list[Machine]) -> None:
-    workstation = machines[0]
-    endpoint = start_old_cluster(machines)
-    save, *rest = [s for s in read_steps("../CHANGELOG.md") if s.heading == "Move from 0.5"]
+def move(machines: list[Machine], snapshot: bytes, *, new_certificates: bool) -> None:
+    save, create_certificates = read_steps("../CHANGELOG.md")
+    stop, _, _, restore_snapshot, start, check = (
+        step for step in read_steps("operations/restore.md") if step.heading[0].isdigit()
+    )
     run_steps(machines, save)
-    (workstation.root / "root/backup.dkv").write_bytes(read_file("format-4.dkv"))
-    run_steps(machines, *rest)
+    [copy] = machines[1].root.glob("root/*.dkv")
+    copy.write_bytes(snapshot)
+    for host in machines[1:]:
+        host.run("systemctl stop dkv@$NAME")
+    if new_certificates:
+        run_steps(machines, create_certificates)
+    run_steps(machines, stop, restore_snapshot, start, check)
 
-    assert int(workstation.run("dkvctl list --count-only")) > 1
-    # In the snapshot, `web` has a grant to write web/, and none for app/.
-    as_web = f"dkvctl --endpoint {endpoint} --bundle web-new.dkvkey"
+
+def assert_grants_apply(workstation: Machine, endpoint: str) -> None:
+    """In both snapshots, `web` has a grant to write web/, and none for app/."""
+    as_web = f"dkvctl --endpoint {endpoint} --bundle web.dkvkey"
     workstation.run(f"{as_web} put web/x moved")
     assert "denied" in workstation.attempt(f"{as_web} -o json put app/x moved").stdout
+
+
+def test_move_from_rc1_keeps_keys_grants_and_bundles(machines: list[Machine]) -> None:
+    workstation = machines[0]
+    endpoint = start_old_cluster(machines)
+    workstation.run("dkvctl certs client web --bundle web.dkvkey")
+    move(machines, (RELEASES / "1.0.0rc1/backup.dkv").read_bytes(), new_certificates=False)
+
+    assert workstation.run("dkvctl get key/0").strip() == "value 0"
+    assert_grants_apply(workstation, endpoint)
+
+
+def test_move_from_0_5_keeps_keys_and_grants(machines: list[Machine]) -> None:
+    workstation = machines[0]
+    endpoint = start_old_cluster(machines)
+    move(machines, read_file("format-4.dkv"), new_certificates=True)
+
+    assert int(workstation.run("dkvctl list --count-only")) > 1
+    workstation.run("dkvctl certs client web --bundle web.dkvkey")
+    assert_grants_apply(workstation, endpoint)
