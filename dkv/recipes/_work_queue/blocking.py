@@ -47,8 +47,10 @@ class Job(BaseJob):
 
         Raises:
             LeaseLost: The claim has expired or was released. Nothing was applied.
-            Uncertain: The outage outlasted the claim. Either everything was applied, or the job
-                will be delivered again. Call `ack` again to find out which.
+            Uncertain: The outage outlasted the claim, or the history that shows the outcome.
+                Either everything was applied, or the job will be delivered again. To find out
+                which, call `ack` again. It repeats this call's operations, whatever its arguments,
+                and raises `Uncertain` for as long as it cannot tell.
             Rejected: The cluster rejected one of `operations`. The job is still claimed. Unless
                 another `ack` succeeds, it is retried when the block ends.
         """

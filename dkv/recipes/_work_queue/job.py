@@ -97,6 +97,7 @@ class AsyncJob(BaseJob):
         self._is_acknowledged = False
         # Whether an acknowledgement was sent without a definite response.
         self._may_be_acknowledged = False
+        self._ack_operations: Sequence[Do] = ()
         # A concurrent `ack` would mistake the first one's success for the loss of the claim.
         self._ack_lock = asyncio.Lock()
         self._unfinished_calls: list[Callable[[], Awaitable[None]]] = []
@@ -117,8 +118,9 @@ class AsyncJob(BaseJob):
         Raises:
             LeaseLost: The claim has expired or was released. Nothing was applied.
             Uncertain: The outage outlasted the claim, or the history that shows the outcome.
-                Either everything was applied, or the job will be delivered again. Call `ack` again
-                to find out which.
+                Either everything was applied, or the job will be delivered again. To find out
+                which, call `ack` again. It repeats this call's operations, whatever its arguments,
+                and raises `Uncertain` for as long as it cannot tell.
             Rejected: The cluster rejected one of `operations`. The job is still claimed. Unless
                 another `ack` succeeds, it is retried when the block ends.
         """
@@ -132,8 +134,12 @@ class AsyncJob(BaseJob):
             async with self._ack_lock:
                 if self._is_acknowledged:
                     return
+                # The claim can outlast an outage. Other operations would then remove the job
+                # without the writes whose outcome the caller is asking about.
+                if not self._may_be_acknowledged:
+                    self._ack_operations = operations
                 with self._claim.lease.revoking():
-                    self._is_acknowledged = await self._ack_with_retries(operations)
+                    self._is_acknowledged = await self._ack_with_retries(self._ack_operations)
         except (Uncertain, asyncio.CancelledError):
             await self.release()
             raise

@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
@@ -25,6 +25,7 @@ from dkv.client import (
     Uncertain,
 )
 from dkv.recipes import AsyncJob, AsyncWorkQueue, Job, WorkQueue
+from dkv.recipes._work_queue.claim import Claim
 from dkv.testing import MemoryCluster
 from tests.support.waiting import WAIT_TIMEOUT_S, async_wait_until, wait_until
 
@@ -269,6 +270,24 @@ async def test_uncertain_ack_is_resolved(
     assert isinstance(result, error or type(None))
     assert kv.add("q/done", 0) == (0 if "expiry" in events else 1)
     assert kv.count("q/.") == 0
+
+
+@pytest.mark.parametrize("applied", [False, True])
+async def test_ack_after_an_uncertain_one_keeps_its_operations(
+    kv: Client, async_kv: AsyncClient, async_queue: AsyncWorkQueue, applied: bool
+) -> None:
+    await async_queue.put("a")
+    job = await async_queue.claim()
+    # The worker gives the claim up, but the cluster still has it: leases outlast an outage, and
+    # the release has not arrived yet.
+    with ExitStack() as outage:
+        outage.enter_context(patch.object(Claim, "_undo"))
+        give_up = partial(outage.enter_context, patch.object(Claim, "remaining", 0))
+        time_out_next_txn(async_kv, applied=applied, meanwhile=give_up)
+        with pytest.raises(Uncertain):
+            await job.ack(Do.add("q/done"))
+    await job.ack()
+    assert (kv.add("q/done", 0), kv.count("q/.")) == (1, 0)
 
 
 async def test_uncertain_ack_that_deletes_its_queue_is_not_called_lost(
