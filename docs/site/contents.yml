@@ -16,6 +16,7 @@ subtrees:
       - file: docs/watches
       - file: docs/transactions
       - file: docs/python
+      - file: docs/python-processes
       - file: docs/client-observability
       - file: docs/recipes
       - file: docs/testing
@@ -73,6 +74,8 @@ subtrees:
           - file: docs/reference/errors
           - file: docs/reference/testing
           - file: docs/reference/lowlevel
+      - file: docs/reference/client-behaviour
+      - file: docs/reference/guarantees
       - file: docs/operations/reference
       - file: docs/operations/installation-reference
       - file: docs/operations/backup-reference

@@ -1,68 +1,25 @@
-"""The example programs in docs/ behave as documented, on three real nodes."""
+"""The examples in docs/ behave as documented, on three real nodes."""
 
 import os
 import re
+import shutil
+import signal
+import socket
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
-from subprocess import PIPE, Popen
+from subprocess import Popen
 
 import pytest
 
-from dkv.client import Client
+from dkv._host.platforms import IS_WINDOWS
 from dkv.recipes import WorkQueue
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.metrics import http_get
+from tests.support.project.examples import DOCS, ExampleRunner, read_commands
 from tests.support.waiting import wait_until
 
-DOCS = Path(__file__).parents[3] / "docs"
-
-
-class ExampleRunner(ExitStack):
-    """Extracts the Python examples of a documentation page, and runs them.
-
-    Attributes:
-        kv: A client of the cluster that the examples use.
-        unused: The file names of the examples that have not been run yet.
-    """
-
-    def __init__(self, nodes: Cluster, directory: Path) -> None:
-        super().__init__()
-        self._directory = directory
-        self.unused = set[str]()
-        self.kv: Client = self.enter_context(nodes.client(timeout=30))
-        self.kv.delete_prefix("")
-        files = nodes.client_options()
-        self._environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")} | {
-            "DKVCTL_ENDPOINT": ",".join(nodes.endpoints()),
-            **{f"DKVCTL_{name.upper()}": str(path) for name, path in files.items()},
-        }
-
-    def extract(self, page: str) -> None:
-        """Write each example that starts with a comment to the file which that comment names."""
-        markdown = (DOCS / page).read_text("utf-8")
-        for text in re.findall(r"```python\n(# .*?)```", markdown, re.DOTALL):
-            name = text.split()[1]
-            (self._directory / name).write_text(text, "utf-8")
-            self.unused.add(name)
-
-    def start(self, *args: str) -> Popen[str]:
-        self.unused -= {*args}
-        process = Popen(
-            (sys.executable, *args),
-            cwd=self._directory,
-            env=self._environment,
-            stdout=PIPE,
-            text=True,
-        )
-        self.callback(self.enter_context(process).kill)
-        return process
-
-    def run(self, *args: str) -> list[str]:
-        process = self.start(*args)
-        stdout = process.communicate()[0]
-        assert process.returncode == 0, stdout
-        return stdout.splitlines()
+SERVER_COMMANDS = read_commands("python-processes.md")
 
 
 def read_line(process: Popen[str]) -> str:
@@ -82,16 +39,93 @@ def test_readme_example_updates_a_key_and_takes_a_lock(examples: ExampleRunner) 
     assert examples.kv.get("config/workers").value == b"8"
 
 
-def test_locks(examples: ExampleRunner) -> None:
-    examples.extract("locks.md")
-    assert examples.run("job.py") == ["running the backup"]
-    assert examples.run("report.py") == ["rows written: 1", "key written: True"]
-    assert examples.run("export.py") == ["exporting"]
-    assert examples.run("index.py") == ["searching version 2"]
+@pytest.mark.parametrize("page", ["locks.md", "transactions.md"])
+def test_guide(examples: ExampleRunner, page: str) -> None:
+    examples.follow(page)
 
 
-def test_leader_election(examples: ExampleRunner) -> None:
+def test_python_guide(
+    examples: ExampleRunner, nodes: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Like the reader, start with a saved context instead of environment variables.
+    for name in ("ENDPOINT", "CERT", "KEY", "CACERT"):
+        monkeypatch.delenv(f"DKVCTL_{name}")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    nodes.ctl("context save local")
+    nodes.ctl(f"certs client app --role reader --dir {nodes.certs} --bundle {tmp_path}/app.dkvkey")
+    for option, name in {"cert": "app.cert", "key": "app.key", "cacert": "trust"}.items():
+        shutil.copy(nodes.client_options("reader")[option], tmp_path / name)
+    examples.follow("python.md")
+
+
+@pytest.mark.posix("needs SIGTERM")
+def test_processes_guide(examples: ExampleRunner) -> None:
+    examples.follow("python-processes.md")
+    examples.unused -= {"app.py", *SERVER_COMMANDS}  # The next test runs these.
+
+
+@pytest.mark.posix("needs fork")
+@pytest.mark.parametrize("command", SERVER_COMMANDS, ids=lambda command: command.split()[0])
+def test_web_server_follows_the_flag(examples: ExampleRunner, tmp_path: Path, command: str) -> None:
+    examples.extract("python-processes.md")
+    examples.unused.clear()
+    examples.kv.put("flags/checkout", "old")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = listener.getsockname()
+        name, *options = command.replace("127.0.0.1:8000", f"fd://{listener.fileno()}").split()
+        server = Popen(
+            [*find_server(name), *options],
+            cwd=tmp_path,
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
+            pass_fds=[listener.fileno()],
+        )
+    with server:
+        try:
+            assert http_get(*address, "/").body == "old"
+            examples.kv.put("flags/checkout", "new")
+            wait_until(
+                lambda: all(http_get(*address, "/").body == "new" for _ in range(20)),
+                "the flag changes",
+            )
+        finally:
+            server.send_signal(signal.SIGINT)  # SIGTERM would make uWSGI reload.
+
+
+def find_server(name: str) -> list[str]:
+    """Return the command that starts a web server with this Python, or skip the test."""
+    if name == "gunicorn":
+        pytest.importorskip(name)
+        return [sys.executable, "-m", name]
+    # uWSGI embeds one version of Python, which Debian puts into the program's name.
+    program = f"{name}_python{sys.version_info.major}{sys.version_info.minor}"
+    return [shutil.which(program) or pytest.skip(f"needs {program}")]
+
+
+def test_watches_guide(examples: ExampleRunner) -> None:
+    examples.follow("watches.md", endless=("follow.py", "dkvctl watch"))
+
+
+def test_leader_election_guide(examples: ExampleRunner) -> None:
+    examples.follow("leader-election.md", endless=("leader.py", "observer.py", "cleanup.py"))
+
+
+def test_work_queues_guide(examples: ExampleRunner) -> None:
+    examples.follow("work-queues.md", endless=("worker.py",))
+
+
+def test_service_discovery_guide(examples: ExampleRunner) -> None:
+    examples.follow("service-discovery.md", endless=("register.py", "discover.py"))
+
+
+def test_recipes_guide(examples: ExampleRunner) -> None:
+    examples.follow("recipes.md")
+    if not IS_WINDOWS:  # The guide creates this user in a shell.
+        examples.kv.access.remove("mailer")
+
+
+def test_second_candidate_takes_over(examples: ExampleRunner) -> None:
     examples.extract("leader-election.md")
+    examples.unused.remove("cleanup.py")
     observer = examples.start("observer.py")
     assert read_line(observer) == "the leader is nobody"
     first = examples.start("leader.py", "a")
@@ -106,40 +140,6 @@ def test_leader_election(examples: ExampleRunner) -> None:
         True,
     )
     assert [read_line(observer), read_line(observer)] == ["the leader is a", "the leader is b"]
-    assert read_line(examples.start("cleanup.py")) == "cleaned up"
-
-
-def test_work_queues(examples: ExampleRunner) -> None:
-    examples.extract("work-queues.md")
-    assert examples.run("emails.py") == [
-        "sending to ada@example.com",
-        "sending to grace@example.com",
-    ]
-    assert examples.run("payments.py") == ["gave up on ten", "balance: 20"]
-    worker = examples.start("worker.py")
-    WorkQueue(examples.kv, "emails").put("alan@example.com")
-    assert read_line(worker) == "sending to alan@example.com"
-
-
-def test_watches_and_transactions(examples: ExampleRunner) -> None:
-    examples.extract("transactions.md")
-    assert '"owner"' in examples.run("swap.py")[0]
-    examples.extract("watches.md")
-    examples.kv.put("config/host", "first")
-    follower = examples.start("follow.py")
-    assert read_line(follower) == "put config/host first"
-    assert examples.run("change.py") == ["moved"]
-    assert examples.run("undo.py")[1:] == ["a -> b", "1 -> 2", "2 keys reverted"]
-    # Each two-character string unpacks into a host and a port.
-    for host, port in ("a1", "b2", "a1"):
-        changes = {read_line(follower), read_line(follower)}
-        assert changes == {f"put config/host {host}", f"put config/port {port}"}
-    assert examples.run("resume.py") == ["tea", "milk"]
-
-
-def test_results(examples: ExampleRunner) -> None:
-    examples.extract("python.md")
-    assert examples.run("results.py") == ["there was no shape", "there is a color already"]
 
 
 def test_validated_settings(examples: ExampleRunner) -> None:
@@ -153,11 +153,6 @@ def test_validated_settings(examples: ExampleRunner) -> None:
 def test_protocol_operation(examples: ExampleRunner) -> None:
     examples.extract("reference/lowlevel.md")
     assert examples.run("execute.py") == [examples.kv.members().leader]
-
-
-def test_own_recipe(examples: ExampleRunner) -> None:
-    examples.extract("recipes.md")
-    assert examples.run("own_recipe.py") == ["ready"]
 
 
 def test_service_registry(examples: ExampleRunner) -> None:
@@ -205,8 +200,10 @@ def test_sigterm_lets_the_worker_finish_its_job(examples: ExampleRunner, tmp_pat
     assert (examples.run("worker.py"), queue.count()) == (["sending to ada"], 0)
 
 
-def test_testing(examples: ExampleRunner) -> None:
-    examples.extract("testing.md")
+def test_testing_guide(examples: ExampleRunner) -> None:
+    examples.follow("testing.md")
+    examples.unused.remove("pytest test_takeover.py")
     output = examples.run("-m", "pytest", "-p", "dkv.pytest_plugin", *sorted(examples.unused))
-    assert "4 passed" in output[-1]
+    tests = re.findall("def test_", (DOCS / "testing.md").read_text("utf-8"))
+    assert f" {len(tests)} passed" in output[-1]
     assert examples.kv.count("") == 0  # The environment pointed at these nodes.
