@@ -78,6 +78,7 @@ def test_web_server_follows_the_flag(examples: ExampleRunner, tmp_path: Path, co
             cwd=tmp_path,
             env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
             pass_fds=[listener.fileno()],
+            start_new_session=True,
         )
     with server:
         try:
@@ -88,7 +89,8 @@ def test_web_server_follows_the_flag(examples: ExampleRunner, tmp_path: Path, co
                 "the flag changes",
             )
         finally:
-            server.send_signal(signal.SIGINT)  # SIGTERM would make uWSGI reload.
+            # In a graceful stop, the server can wait up to a minute for its workers.
+            os.killpg(server.pid, signal.SIGKILL)
 
 
 def find_server(name: str) -> list[str]:
