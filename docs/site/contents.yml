@@ -4,6 +4,7 @@ subtrees:
   - caption: Getting started
     entries:
       - file: docs/quick-start
+      - file: docs/run-once
       - file: docs/concepts
 
   - caption: Developing
