@@ -26,7 +26,9 @@ class Terminal(ExitStack):
         super().__init__()
         text = (DOCS / page).read_text()
         for program in re.findall(r"```python\n(.*?)```", text, re.DOTALL):
-            (directory / program.split()[1]).write_text(program)
+            path = directory / program.split()[1]
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(program)
         self.steps = [
             (command.strip(), expected_output.splitlines())
             for block in re.findall(r"```console\n(.*?)```", text, re.DOTALL)

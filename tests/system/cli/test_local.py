@@ -60,7 +60,7 @@ def test_configuration_guide(local: Local) -> None:
     with local.terminal("dynamic-configuration.md") as terminal:
         terminal.run_until("python service.py")
         service = terminal.leave_running()
-        terminal.run_until()
+        terminal.run_until("curl")  # tests/system/frameworks runs the rest.
         assert service.stdout.readline() == "running with {'colour': 'green'}\n"
         assert local.ctl("access", "remove", "web", "--timeout", "60s").returncode == 0
         assert "retrying (denied)" in service.stdout.readline()

@@ -149,6 +149,7 @@ def test_validated_settings(examples: ExampleRunner) -> None:
     examples.extract("dynamic-configuration.md")
     # This program needs the bundle from the guide, so test_local.py runs it.
     examples.unused.remove("service.py")
+    examples.unused.remove("api.py")  # tests/system/frameworks runs it.
     assert examples.run("validate.py")[-1] == "4 ['web']"
 
 

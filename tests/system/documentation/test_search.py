@@ -47,6 +47,12 @@ EXPECTED_PAGES = {
     "helm": "kubernetes",
     "hardware requirements": "operations/tuning",
     "how do I rotate a certificate": "certificates",
+    "celery": "run-once",
+    "apscheduler": "run-once",
+    "django": "run-once",
+    "ran twice": "run-once",
+    "django settings": "dynamic-configuration",
+    "pydantic-settings": "dynamic-configuration",
     # Spellings that the documentation does not use.
     "quickstart": "quick-start",
     "authorization": "access-control",
