@@ -19,7 +19,7 @@ export PATH := $(TOOLS)/etcd/bin:$(PATH):$(TOOLS)/biome/bin:$(TOOLS)/helm/bin:$(
 
 # A target that depends on $(INSTALLED)-NAME gets dkv and the packages of requirements/NAME.txt.
 INSTALLED := $(VENV)/.installed
-GROUPS := test docs dev plots release build audit
+GROUPS := test docs dev plots release build audit frameworks
 
 .PHONY: help run test ci nightly nightly-parts sim mutants chaos check certs format clean
 .PHONY: compose-up compose-restore compose-rotate compose-down
@@ -52,7 +52,8 @@ ci: check  ## All that must pass before a merge; .ci/run first installs its tool
 # `make PART-test` runs the nightly tests under PART_PATHS. The part with the longest matching path
 # owns a test, so each test is in exactly one part.
 PARALLEL_PARTS := simulation seeds mutants components
-SERIAL_PARTS := system floods chaos bindings etcd etcd-applications systemd compose kubernetes
+SERIAL_PARTS := system floods chaos bindings etcd etcd-applications frameworks systemd compose \
+	kubernetes
 PARTS := $(PARALLEL_PARTS) $(SERIAL_PARTS) order macos windows
 .PHONY: $(PARTS:%=%-test)
 
@@ -66,6 +67,7 @@ chaos_PATHS := $(addprefix tests/system/,chaos guarantees)
 bindings_PATHS := $(addprefix tests/system/,bindings conformance)
 etcd_PATHS := tests/system/etcd
 etcd-applications_PATHS := tests/system/etcd/applications
+frameworks_PATHS := tests/system/frameworks
 systemd_PATHS := tests/system/systemd
 compose_PATHS := tests/system/compose
 kubernetes_PATHS := tests/system/kubernetes
@@ -86,6 +88,8 @@ $(PARALLEL_PARTS:%=%-test): %-test: $(INSTALLED)-dev
 
 $(SERIAL_PARTS:%=%-test): %-test: $(INSTALLED)-dev
 	$(RUN_PART) -vv
+
+frameworks-test: $(INSTALLED)-frameworks
 
 # With -v, pytest prints the seed of the order.
 order-test: $(INSTALLED)-test

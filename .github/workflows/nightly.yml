@@ -53,6 +53,8 @@ jobs:
             apt: postgresql sudo
             conda: kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34
             pip: patroni[etcd3,psycopg2-binary]
+          - part: frameworks
+            apt: redis-server
           - part: order
           - part: macos
           - part: windows

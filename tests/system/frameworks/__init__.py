@@ -1,0 +1,1 @@
+"""The documented examples for Celery, APScheduler, Django and pydantic-settings."""

@@ -1,0 +1,96 @@
+"""The web applications of docs/dynamic-configuration.md follow changes in every worker."""
+
+import os
+import re
+import signal
+from collections.abc import Iterator
+from contextlib import suppress
+
+import pytest
+
+from tests.support.processes.local import Local
+from tests.support.processes.metrics import http_get
+from tests.support.processes.ports import free_ports
+from tests.system.frameworks.project import Project, Replica, eventually, requires
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900), requires("django", "gunicorn")]
+
+
+@pytest.fixture
+def project(local: Local) -> Iterator[Project]:
+    """A project that has followed the numbered steps of the page."""
+    with Project(local, "dynamic-configuration.md") as project:
+        project.terminal.run_until("python service.py")
+        del project.terminal.steps[0]
+        project.terminal.run_until("curl")
+        yield project
+
+
+def start_gunicorn(project: Project, block: str, port: int) -> Replica:
+    command = project.block(block).replace("gunicorn", "python -m gunicorn")
+    return project.start(f"{command} --bind 127.0.0.1:{port}")
+
+
+def wait_for_body(port: int, path: str, body: str) -> None:
+    """Wait until so many responses in a row have this body that they come from all workers."""
+
+    def has_body() -> bool:
+        with suppress(ConnectionError):
+            return all(http_get("127.0.0.1", port, path, 60).body == body for _ in range(50))
+        return False
+
+    eventually(has_body, f"{path} returns {body}")
+
+
+def follow_session(project: Project, port: int) -> str:
+    """Run the page's next `curl`, `dkvctl put` and `curl`, and return the last response."""
+    body = ""
+    for _ in range(2):
+        project.terminal.run_until("curl")
+        command, (body,) = project.terminal.steps.pop(0)
+        wait_for_body(port, command.removeprefix("curl localhost:8000"), body)
+    return body
+
+
+def test_django_under_gunicorn(project: Project) -> None:
+    (port,) = free_ports(1)
+    server = start_gunicorn(project, "mysite.wsgi", port)
+    colour = follow_session(project, port)
+
+    project.local.stop()
+    project.run("python manage.py migrate")
+    for pid in re.findall(r"Booting worker with pid: (\d+)", server.output):
+        os.kill(int(pid), signal.SIGKILL)
+    # The new workers start during the outage, with the value that the master has followed.
+    wait_for_body(port, "/colour", colour)
+
+    project.local.start()
+    assert project.local.ctl("put", "config/web/colour", "red", "--timeout=60s").returncode == 0
+    wait_for_body(port, "/colour", "red")
+    server.process.terminate()
+    assert server.process.wait() == 0
+
+
+def test_django_under_runserver(project: Project) -> None:
+    (port,) = free_ports(1)
+    project.start(f"python manage.py runserver {port}")
+    follow_session(project, port)
+
+
+@requires("pydantic_settings", "fastapi", "uvicorn_worker")
+def test_pydantic_settings(project: Project) -> None:
+    del project.terminal.steps[:3]  # These belong to the Django example.
+    project.terminal.run_until("curl")
+    (port,) = free_ports(1)
+    server = start_gunicorn(project, "api:app", port)
+    limits = follow_session(project, port)
+    assert not project.terminal.steps
+
+    def put(value: str) -> None:
+        assert project.local.ctl("put", "settings/web/limits", value).returncode == 0
+
+    put('{"page_size": "many"}')
+    eventually(lambda: "ignores the invalid value" in server.output, "the value is rejected")
+    wait_for_body(port, "/limits", limits)
+    put('{"page_size": 7}')  # This overrides the environment variable.
+    wait_for_body(port, "/limits", '{"page_size":7,"uploads_per_day":100}')
