@@ -71,8 +71,8 @@ _AGENT_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.ctl.main", "backup", "run
     type=IDENTIFIER,
     default="local",
     show_default=True,
-    help="Name of the dkvctl context to save for this cluster. A context that belongs to another "
-    "cluster is not overwritten.",
+    help="Name of the dkvctl context to save for this cluster. It replaces that of a stopped local "
+    "cluster, but never one that you saved.",
 )
 @click.option(
     "--backup",
@@ -119,6 +119,10 @@ def local(
 
     Data persists between runs. A node that crashes is restarted after one second. If a node
     cannot start, the cluster stops and the command exits with an error.
+
+    The cluster is saved as a dkvctl context, which becomes the current one if there is none. The
+    commands that are printed reach this cluster in any case. To run a second cluster at the same
+    time, give it its own --dir and ports.
 
     Each node logs to logs/NAME.log in --dir. Warnings and errors are also printed.
     """

@@ -44,6 +44,7 @@ dkv runs a node of a replicated key-value store. To get started, choose one of t
 
   A single node on this machine, without authentication or encryption:
     dkv --insecure --listen-peer-address 127.0.0.1:2380 --listen-client-address 127.0.0.1:3000
+    dkvctl --insecure --endpoint 127.0.0.1:3000 put greeting hello    # in another terminal
 
   A secure three-node cluster on this machine:
     dkv local
@@ -51,8 +52,7 @@ dkv runs a node of a replicated key-value store. To get started, choose one of t
   A three-node cluster in Docker (run this in the source directory):
     make compose-up
 
-Use `dkvctl` to read and write keys, for example `dkvctl put greeting hello`.
-Run `dkv --help` to list all options.
+Use `dkvctl` to read and write keys. Run `dkv --help` to list all options.
 """
 _DEFAULT_LIMITS = RequestLimits()
 _DEFAULT_TIMING = Timing()

@@ -4,10 +4,7 @@ The functions raise `Misconfigured` if a context does not exist or a file cannot
 """
 
 import json
-import os
 from pathlib import Path
-from shlex import quote
-from typing import NamedTuple
 
 from dkv._errors import Misconfigured
 from dkv._host.output_files import open_output
@@ -17,16 +14,18 @@ from dkv.client._config.contexts import (
     context_path,
     current_name,
     find_context,
-    parse_context,
     read_context_file,
-    read_if_exists,
 )
-from dkv.client._config.target import VARIABLES
 
 
-def save_context(context: Context) -> None:
-    """Save a context durably, replacing any context of the same name."""
-    fields = context._asdict()
+def save_context(context: Context, extra_fields: dict[str, object] | None = None) -> None:
+    """Save a context durably, replacing any context of the same name.
+
+    Args:
+        context: The context.
+        extra_fields: Further fields for its file, which clients ignore.
+    """
+    fields = context._asdict() | (extra_fields or {})
     del fields["name"]  # The file name is the context's name.
     _write(context_path(context.name), json.dumps(fields, indent=2))
 
@@ -60,56 +59,3 @@ def _delete(path: Path) -> None:
         path.unlink()
     except OSError as error:
         raise Misconfigured(f"cannot delete {path}: {error.strerror}") from None
-
-
-class ContextUsage(NamedTuple):
-    """How the user can reach a cluster after `offer_context`.
-
-    Attributes:
-        options: The options to append to `dkvctl`, with a leading space, or "" if none are needed.
-        note: Why the context was not saved or not made current, or "".
-    """
-
-    options: str = ""
-    note: str = ""
-
-
-def offer_context(context: Context) -> ContextUsage:
-    """Save and select a context for a new local cluster, without overriding the user's settings.
-
-    Another cluster's context of the same name is not replaced, and an existing current context
-    stays current. Failures are reported in the result instead of being raised.
-    """
-    name = context.name
-    context_option = f" --context {name}"
-    try:
-        existing_text = read_if_exists(context_path(name))
-        existing = existing_text and parse_context(name, existing_text)
-        # The path of the trust file (`cacert`) tells whether both contexts are for one cluster.
-        if existing_text is not None and not (existing and existing.cacert == context.cacert):
-            message = f"Context {name} belongs to another cluster and was not changed"
-            hint = f"remove it with `dkvctl context delete {name}`"
-            return ContextUsage(note=f"{message} ({hint}). {_format_export_hint(context)}")
-        save_context(context)
-        current = current_name()
-        if current not in ("", name) and read_if_exists(context_path(current)) is not None:
-            message = (
-                f"The current context is still {current}. To make this cluster the default, run "
-                f"`dkvctl context use {name}`."
-            )
-            return ContextUsage(context_option, message)
-        use_context(name)
-    except Misconfigured as error:
-        return ContextUsage(
-            note=f"Cannot save context {name}: {error}. {_format_export_hint(context)}"
-        )
-    # Environment variables take precedence over the current context, but not over --context.
-    is_overridden = any(variable in os.environ for variable in VARIABLES.values())
-    return ContextUsage(context_option if is_overridden else "")
-
-
-def _format_export_hint(context: Context) -> str:
-    files = {"CERT": context.cert, "KEY": context.key, "CACERT": context.cacert}
-    variables = {"ENDPOINT": ",".join(context.endpoints), **files}
-    assignments = " ".join(f"DKVCTL_{name}={quote(value)}" for name, value in variables.items())
-    return f"To use this cluster, first run:\n  export {assignments}"

@@ -6,7 +6,6 @@ The nodes are ordinary `dkv` processes. Their certificates, data and logs are ke
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -27,10 +26,10 @@ from dkv_actors.runtime.storage.errors import older_format_error
 from dkv_actors.runtime.storage.restore_marker import has_data
 from dkv_actors.runtime.storage.watermark import has_older_format
 from dkv_services.admin.bundles import write_bundle
-from dkv_services.admin.contexts import offer_context
 from dkv_services.certs.provisioning import provision_cluster
 from dkv_services.local.backup_agent import LocalAgent
-from dkv_services.local.console import Console, format_path, format_waiting
+from dkv_services.local.console import Console, format_dkvctl, format_path, format_waiting
+from dkv_services.local.context import LocalContext
 from dkv_services.local.etcd_ports import LocalEtcd
 from dkv_services.local.logs import Logs
 from dkv_services.restore.member import RestoreResult, generate_restore_id, restore_verified
@@ -152,6 +151,7 @@ class LocalCluster:
         }
         self._etcd = LocalEtcd(directory / "certs", _NODE_NAMES, etcd_port, reserved_ports, console)
         self._context_name = context_name
+        self._saved_context: LocalContext | None = None
         self._node_command = node_command
         self._console = console
         self._logs = Logs(directory / "logs", console.warn)
@@ -224,6 +224,8 @@ class LocalCluster:
             if self._agent:
                 self._agent.stop()
             self._stop_nodes()
+            if self._saved_context:
+                self._saved_context.close()
             self._logs.show_problems()
         if self._error:
             self._console.warn(
@@ -331,7 +333,6 @@ class LocalCluster:
 
     def _announce_if_ready(self) -> bool:
         """If the cluster serves requests, print usage instructions and return True."""
-        context = self.context()
         if len(self._nodes) < len(self._start_at):  # A node is waiting to be restarted.
             return False
         try:
@@ -340,31 +341,35 @@ class LocalCluster:
         except DkvError as error:
             self._report_not_ready(error)
             return False
-        certs = self._directory / "certs"
-        try:
-            write_bundle(certs / "admin.dkvkey", certs, "admin", TargetOptions(context.endpoints))
-        except DkvError as error:
-            self._console.warn(f"warning: cannot write the admin bundle: {error}")
-        # Try to save the connection settings for dkvctl, and get the options that select them.
-        options, note = offer_context(context)
-        self._console.info(self._format_instructions(options))
-        if note:
-            self._console.info(f"{note}\n")
+        self._saved_context = LocalContext(self.context(), self._write_admin_bundle())
+        self._console.info(self._format_instructions(self._saved_context))
         return True
 
-    def _format_instructions(self, options: str) -> str:
-        command = format_path(Path(sys.executable).with_name("dkvctl")) + options
+    def _write_admin_bundle(self) -> Path | None:
+        certs = self._directory / "certs"
+        path = certs / "admin.dkvkey"
+        try:
+            write_bundle(path, certs, "admin", TargetOptions(self.context().endpoints))
+        except DkvError as error:
+            self._console.warn(f"warning: cannot write the admin bundle: {error}")
+            return None
+        return path
+
+    def _format_instructions(self, context: LocalContext) -> str:
+        # The commands always name the cluster, because the other terminal's variables are unknown.
+        command = f"{format_dkvctl()} {context.options}"
         node_lines = "\n".join(
             f"  {name}  {self._client_addresses[name]}  pid {node.pid}"
             for name, node in self._nodes.items()
         )
         return (
             f"The cluster is ready, with authentication and encryption enabled:\n{node_lines}\n\n"
-            f"Try these commands in another terminal:\n"
+            "Try these commands in another terminal, in this directory:\n"
             f"  {command} put greeting hello\n"
             f"  {command} get greeting\n"
             f"  {command} status\n"
             f"  {command} dashboard\n\n"
+            f"{context.note}\n\n"
             f"Logs are in {format_path(self._logs.directory)}. "
             "Warnings and errors also appear here.\n"
             f"Press Ctrl-C to stop. Data and certificates stay in {format_path(self._directory)}.\n"

@@ -30,6 +30,17 @@ def format_path(path: Path) -> str:
     return shlex.quote(min(os.path.relpath(path), str(path), key=len))
 
 
+def format_dkvctl() -> str:
+    """Return a shell command that runs this installation's `dkvctl`, even if it is not on PATH."""
+    # After `pip install --user`, the scripts are not next to the interpreter.
+    for program in (sys.argv[0], sys.executable):
+        path = Path(program).absolute().with_name("dkvctl")
+        if path.is_file():
+            command = format_path(path)
+            return command if "/" in command else f"./{command}"
+    return f"{shlex.quote(sys.executable)} -m dkv_cli.ctl.main"
+
+
 def format_waiting(subject: str, error: Exception) -> str:
     """Describe a failed readiness probe, omitting its timeout, which would read as a failure."""
     cause = re.sub(r"^request timed out [^:]*: ", "", str(error))

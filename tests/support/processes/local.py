@@ -56,7 +56,7 @@ class Local:
         """Start the cluster, and wait until it is up."""
         with self._output_path.open("wb") as output:
             self.process = self.launch(output, *options)
-        self.wait_for("The cluster is ready")
+        self.wait_for("Press Ctrl-C to stop")
 
     def launch(self, output: IO[bytes], *options: str) -> subprocess.Popen[bytes]:
         """Start a process that writes to `output`. The caller must stop it."""

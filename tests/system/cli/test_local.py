@@ -16,6 +16,7 @@ from dkv import Client
 from dkv._errors import ExitCode
 from tests.support.host.platforms import linux_only
 from tests.support.processes.local import Local
+from tests.support.processes.terminal import DOCS
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
@@ -30,6 +31,9 @@ def local(tmp_path: Path) -> Iterator[Local]:
 
 def test_tutorial(local: Local) -> None:
     local.start()
+    [shown] = re.findall(r"```text\n(.*?)```", (DOCS / "quick-start.md").read_text(), re.DOTALL)
+    numbers_and_paths = re.compile(r"\S*/dkvctl|\b\d+")
+    assert numbers_and_paths.sub("", shown) in numbers_and_paths.sub("", local.output)
     with local.terminal("quick-start.md") as terminal:
         terminal.run_until("dkvctl watch")
         # Run the next command in the background.
@@ -46,7 +50,7 @@ def test_tutorial(local: Local) -> None:
     save_context = ("context", "save", "production", "--insecure", "--endpoint", "127.0.0.1:1")
     assert local.ctl(*save_context).returncode == 0
     local.start()
-    local.wait_for("dkvctl context use local")
+    local.wait_for("the current context is production")
     for option in ("--context=local", "--bundle=.local/certs/admin.dkvkey"):
         assert local.ctl(option, "get", "greeting", "--timeout", "20s").stdout.strip() == "hi"
     with (local.directory / "second").open("w+b") as sink, local.launch(sink) as second:
