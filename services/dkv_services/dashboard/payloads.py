@@ -4,7 +4,8 @@ A `TypedDict` is serialized as an object. A `NamedTuple` is serialized as an arr
 order matters. Three field names recur:
 
 - `author`: who made a change.
-- `problem`: an error message. If a table cannot be read, this is its only field.
+- `problem`: an error message. If a table cannot be read, this is its only field. A key tree
+  that was read in part has both a problem and rows.
 """
 
 from typing import NamedTuple, TypedDict

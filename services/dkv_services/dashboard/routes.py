@@ -48,6 +48,7 @@ _MAX_BODY_BYTES = MAX_VALUE_BYTES * 3 // 2  # Base64 adds a third to the key and
 _MAX_FORM_BYTES = 4 * 1024
 _MAX_LOG_ROWS_PER_REQUEST = 1_000
 _HISTORY_PAGE_SIZE = 20
+_MAX_HISTORY_VALUE_BYTES = 64
 _MAX_INT_DIGITS = 19
 _UPDATE_INTERVAL_S = 0.1
 _SEND_TIMEOUT_S = 30.0  # A browser that stops reading is disconnected, and reconnects later.
@@ -294,7 +295,7 @@ class Routes:
         return description
 
     async def _get_history(self, request: web.BaseRequest) -> JsonObject:
-        """Return one page of a key's versions, newest first and without values."""
+        """Return one page of a key's versions, newest first and without long values."""
         key = _decode_base64(request.query.get("key"))
         token = _decode_base64(request.query.get("token", ""))
         response = await self._kv.execute(ops.History(key, _HISTORY_PAGE_SIZE, token))
@@ -351,11 +352,13 @@ class Routes:
 
 
 def _describe_version(event: Event) -> JsonObject:
+    value = event.value or b""
     return {
         "revision": event.mod_revision,
         "author": event.author,
         "timestamp_ms": event.timestamp_ms,
-        "size": None if event.value is None else len(event.value),
+        "size": None if event.value is None else len(value),
+        "value": b64encode(value).decode() if len(value) <= _MAX_HISTORY_VALUE_BYTES else None,
         "lease": format_lease_id(event.lease),
     }
 

@@ -11,7 +11,7 @@ from base64 import b64encode
 from contextlib import suppress
 from typing import NamedTuple
 
-from dkv._errors import Code, Compacted
+from dkv._errors import Code, Compacted, Invalid
 from dkv._protocol.ranges import end_of_prefix
 from dkv.client import AsyncClient, Item, RequestError
 from dkv_services.admin.access_rules import caller_permissions
@@ -30,6 +30,18 @@ class ScanRange(NamedTuple):
 
     start: bytes
     end: bytes
+
+
+class _Scan(NamedTuple):
+    """The result of scanning some ranges.
+
+    Attributes:
+        children: A page of rows plus the next page's first row, by name. Folders map to None.
+        rejected: The ranges that the cluster refuses to list, with its reasons.
+    """
+
+    children: dict[bytes, Item | None]
+    rejected: dict[ScanRange, str]
 
 
 class Tree:
@@ -71,17 +83,20 @@ class Tree:
         """
         ranges = await self._fetch_readable_ranges() if self._is_restricted else [self._range]
         try:
-            children = await self._scan(ranges)
+            scan = await self._scan(ranges)
         except RequestError as error:
             if error.code is not Code.DENIED or self._is_restricted:
                 raise
             self._is_restricted = True
             return await self.refresh()
-        rows = [_build_row(name, item) for name, item in children.items()]
+        rows = [_build_row(name, item) for name, item in scan.children.items()]
         next_name = rows.pop().name if len(rows) > MAX_ROWS_PER_PAGE else None
         # "partial" tells the frontend that missing permissions may hide some keys.
         self.listing = {"rows": rows, "next": next_name, "partial": ranges != [self._range]}
-        return ranges
+        if scan.rejected:
+            error_text = next(iter(scan.rejected.values()))
+            self.listing["problem"] = f"Some keys cannot be listed: {error_text}"
+        return [key_range for key_range in ranges if key_range not in scan.rejected]
 
     async def _fetch_readable_ranges(self) -> list[ScanRange]:
         """Return the sorted ranges within the tree that the client may read. They may overlap."""
@@ -95,29 +110,36 @@ class Tree:
                 ranges.append(ScanRange(start, end))
         return ranges
 
-    async def _scan(self, ranges: list[ScanRange]) -> dict[bytes, Item | None]:
-        """Return a page of rows plus the next page's first row, by name. Folders map to None."""
+    async def _scan(self, ranges: list[ScanRange]) -> _Scan:
         self._watch_revision = 0
-        children: dict[bytes, Item | None] = {}
-        for first_key, end in ranges:
-            start = max(first_key, self._start)
-            while not end or start < end:
-                page = await self._kv.page(
-                    start=start, end=end, limit=_SCAN_BATCH_SIZE, keys_only=True
-                )
-                self._watch_revision = self._watch_revision or page.store_revision + 1
-                for item in page.items:
-                    folder = self._containing_folder(item.key)
-                    children[folder or item.key] = None if folder else item
-                    if len(children) > MAX_ROWS_PER_PAGE:
-                        return children
-                if not page.token:  # The last page has no continuation token.
-                    break
-                # If the last key is in a folder, continue after that folder. Otherwise, continue at
-                # the last key itself. Starting just after it would require appending a zero byte,
-                # which might exceed the key size limit.
-                start = end_of_prefix(folder) if folder else item.key
-        return children
+        scan = _Scan({}, {})
+        for key_range in ranges:
+            try:
+                await self._scan_range(key_range, scan.children)
+            except Invalid as error:  # A permission's bounds may be longer than those of a list.
+                scan.rejected[key_range] = str(error)
+            if len(scan.children) > MAX_ROWS_PER_PAGE:
+                break
+        return scan
+
+    async def _scan_range(self, key_range: ScanRange, children: dict[bytes, Item | None]) -> None:
+        """Add the range's rows to `children`, until that holds one more than a page."""
+        start = max(key_range.start, self._start)
+        end = key_range.end
+        while not end or start < end:
+            page = await self._kv.page(start=start, end=end, limit=_SCAN_BATCH_SIZE, keys_only=True)
+            self._watch_revision = self._watch_revision or page.store_revision + 1
+            for item in page.items:
+                folder = self._containing_folder(item.key)
+                children[folder or item.key] = None if folder else item
+                if len(children) > MAX_ROWS_PER_PAGE:
+                    return
+            if not page.token:  # The last page has no continuation token.
+                return
+            # If the last key is in a folder, continue after that folder. Otherwise, continue at the
+            # last key itself. Starting just after it would require appending a zero byte, which
+            # might exceed the key size limit.
+            start = end_of_prefix(folder) if folder else item.key
 
     def _containing_folder(self, key: bytes) -> bytes:
         """Return the key up to the first slash after the prefix, or b"" without such a slash."""

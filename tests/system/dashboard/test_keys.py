@@ -127,6 +127,15 @@ def test_tree_is_paginated_and_link_opens_key_on_later_page(page: Page, kv: Clie
     expect(page.locator("#key-details")).to_contain_text("This key was deleted.")
 
 
+def test_revision_is_labelled_and_history_shows_short_text(page: Page, kv: Client) -> None:
+    for value in (b"", b"\xff\0", b"x" * 2_048, b"x" * 65, b"x" * 64, b"<b>\n"):
+        revision = kv.put("short/key", value).mod_revision
+    show_view(page, "#keys?key=short/key")
+    expect(page.locator("#tree-rows .revision")).to_have_text(f"rev {revision:,}")
+    shown = ["<b>\\n", "x" * 64, "65 B", "2.0 KiB", "2 B", "0 B"]
+    expect(page.locator("#key-versions td:nth-child(2)")).to_have_text([f"put {s}" for s in shown])
+
+
 def test_keyboard_navigates_tree_and_edits_key(page: Page, kv: Client) -> None:
     for key in ("walk/a/1", "walk/b/1", "walk/b/2"):
         kv.put(key, key)
@@ -169,7 +178,7 @@ def test_truncated_json_string_is_highlighted_as_one_token(page: Page, kv: Clien
     """Otherwise every escaped quote would start a scan to the end, which takes quadratic time."""
     kv.put("quotes", json.dumps(['"' * 30_000]))
     show_view(page, "#keys?key=quotes")
-    expect(page.locator("#key-value button")).to_contain_text("Show all 60.0 kB")
+    expect(page.locator("#key-value button")).to_contain_text("Show all 58.6 KiB")
     expect(page.locator("#key-value pre .string")).to_have_count(1)
 
 
@@ -207,7 +216,7 @@ def test_largest_value_is_truncated_for_display_but_not_for_diff_or_edit(
     expect(page.locator("#key-value button")).to_contain_text("Show all 27,077 lines")
     kv.put("large", value)
     show_view(page, "#keys?key=large")
-    expect(page.locator("#key-value button")).to_contain_text("Show all 1.6 MB")
+    expect(page.locator("#key-value button")).to_contain_text("Show all 1.5 MiB")
     # Click both buttons within one frame, so that the browser need not lay out the text.
     page.evaluate("""() => {
       document.querySelector('#edit').click()

@@ -8,9 +8,9 @@ import { updateTable } from './tables.js'
 export function renderAccess() {
   const { revoked = [], problem: errorMessage, revoked_count: revokedCount } = store.access
   const { users = [], user_count: userCount, roles = [], role_count: roleCount } = store.access
-  updateTable($('users'), users.map(userCells), 2)
-  updateTable($('roles'), roles.map(roleCells), 3)
-  updateTable($('revoked'), revoked.map(revokedCells), 2)
+  updateTable($('users'), users, userCells, 2)
+  updateTable($('roles'), roles, roleCells, 3)
+  updateTable($('revoked'), revoked, revokedCells, 2)
   const unavailableMessage = errorMessage || (store.access.users ? '' : 'No data available.')
   $('revoked-status').textContent =
     unavailableMessage ||

@@ -1,5 +1,6 @@
 // Format numbers, times, sizes and keys.
 
+const YEAR_10000_MS = Date.UTC(10_000, 0)
 const numberFormat = new Intl.NumberFormat('en')
 const timeFormat = new Intl.DateTimeFormat('en-GB', {
   hour: '2-digit',
@@ -15,10 +16,10 @@ export const formatNumber = n => (n === null || n === undefined ? '–' : number
 export function formatSize(n) {
   if (n === null || n === undefined) return '–'
   for (const [unit, size] of [
-    ['TB', 1e12],
-    ['GB', 1e9],
-    ['MB', 1e6],
-    ['kB', 1e3],
+    ['TiB', 2 ** 40],
+    ['GiB', 2 ** 30],
+    ['MiB', 2 ** 20],
+    ['KiB', 2 ** 10],
   ]) {
     if (n >= size) return `${(n / size).toFixed(n >= 100 * size ? 0 : 1)} ${unit}`
   }
@@ -39,9 +40,15 @@ export function formatDuration(milliseconds) {
   return minutes < 90 ? `${minutes} min` : `${Math.round(minutes / 60)} h`
 }
 
-export const formatTime = unixMs => (unixMs ? timeFormat.format(unixMs) : '–')
-export const formatDate = unixMs => dateFormat.format(unixMs)
-export const formatDateTime = unixMs => (unixMs ? dateTimeFormat.format(unixMs) : '–')
+// Clients choose some times, such as that of a revocation, and a 64-bit number can exceed the range of a Date.
+function formatInstant(format, unixMs) {
+  if (!unixMs) return '–'
+  return unixMs < YEAR_10000_MS ? format.format(unixMs) : 'a date beyond the year 9999'
+}
+
+export const formatTime = unixMs => formatInstant(timeFormat, unixMs)
+export const formatDate = unixMs => formatInstant(dateFormat, unixMs)
+export const formatDateTime = unixMs => formatInstant(dateTimeFormat, unixMs)
 export const pluralize = (n, singularForm, pluralForm) => `${formatNumber(n)} ${n === 1 ? singularForm : pluralForm}`
 
 // In JSON, the server sends bytes as a string if they are valid UTF-8, and otherwise as { base64 }.

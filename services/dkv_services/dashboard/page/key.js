@@ -5,8 +5,10 @@
 
 import { diffLines } from './diff.js'
 import { $, button, createElement, detailsList, headerRow, link, row, setText, updateChildren } from './elements.js'
+import { renderRecord } from './failures.js'
 import {
   bytesFromJson,
+  escapeBytes,
   formatDateTime,
   formatDuration,
   formatKey,
@@ -16,7 +18,7 @@ import {
 } from './format.js'
 import { fetchJson } from './requests.js'
 import { findRevision, treeRoute, treeUrl } from './tree.js'
-import { formatValue, highlightJson } from './values.js'
+import { formatValue, highlightJson, plainText } from './values.js'
 import { resetWriteControls, updateWriteControls } from './writes.js'
 
 // Browsers are slow to lay out long texts, so the rest is shown only on request.
@@ -120,12 +122,16 @@ function renderPanel(route, { latestVersion, historyPage, displayedVersion, base
     : latestVersion
       ? []
       : [createElement('p.note', selection.versions.length ? 'This key was deleted.' : 'Key not found.')]
-  updateChildren($('key-details'), [...notes, ...(displayedVersion ? [versionDetails(displayedVersion)] : [])])
+  const details = displayedVersion ? [renderDetails(displayedVersion)] : []
+  updateChildren($('key-details'), [...notes, ...details])
   $('key-content').hidden = !displayedVersion
   const valueSignature = [displayedVersion?.revision, baseVersion?.revision, baseVersion === null].join()
   if (displayedVersion && valueSignature !== selection.valueSignature) {
-    if (baseVersion === undefined) renderValue(displayedVersion)
-    else renderDiff(displayedVersion, baseVersion)
+    renderRecord(
+      { revision: displayedVersion.revision },
+      () => (baseVersion === undefined ? renderValue(displayedVersion) : renderDiff(displayedVersion, baseVersion)),
+      text => $('key-value').replaceChildren(errorParagraph(text)),
+    )
   }
   selection.valueSignature = valueSignature
   selection.displayedVersion = displayedVersion
@@ -133,20 +139,26 @@ function renderPanel(route, { latestVersion, historyPage, displayedVersion, base
   updateWriteControls(latestVersion, isOld ? displayedVersion : null)
 }
 
+const errorParagraph = text => createElement('p.bad-record', text)
+const errorRow = text => createElement('tr', createElement('td.bad-record', text, { colSpan: 5 }))
+
+const renderDetails = ({ value, ...metadata }) =>
+  renderRecord({ ...metadata, size: value.length }, versionDetails, errorParagraph)
+
 function versionDetails({
   revision,
   version,
   create_revision: createRevision,
   author,
   timestamp_ms: writtenAt,
-  value,
+  size,
   lease,
 }) {
   const leaseNote = lease?.ttl_ms ? ` (owner ${lease.owner || 'none'}, TTL ${formatDuration(lease.ttl_ms)})` : ''
   return detailsList([
     ['Revision', formatNumber(revision)],
     ['Version', `${formatNumber(version)} (created at revision ${formatNumber(createRevision)})`],
-    ['Size', formatSize(value.length)],
+    ['Size', formatSize(size)],
     ['Author', author || '–'],
     ['Modified', formatDateTime(writtenAt)],
     ['Lease', lease ? [createElement('code', lease.id), leaseNote] : 'None'],
@@ -205,7 +217,7 @@ function renderHistory() {
   $('key-history').hidden = !versions.length
   updateChildren($('key-versions'), [
     headerRow(['Revision', 'Operation', 'Author', 'Time', createElement('span.visually-hidden', 'Changes')]),
-    ...versions.map((item, i) => versionRow(item, versions[i + 1], route)),
+    ...versions.map((item, i) => renderRecord(item, () => versionRow(item, versions[i + 1], route), errorRow)),
   ])
   updateChildren($('key-older'), [
     token
@@ -222,7 +234,7 @@ function renderHistory() {
   $('key-against').parentElement.hidden = !otherRevisions.length
 }
 
-function versionRow({ revision, timestamp_ms: writtenAt, author, size, lease }, before, route) {
+function versionRow({ revision, timestamp_ms: writtenAt, author, size, value, lease }, before, route) {
   const authorAndTime = [author || '–', formatDateTime(writtenAt)]
   if (size === null) {
     const cause = lease ? `lease ${author ? 'revoked' : 'expired'}` : 'delete'
@@ -230,12 +242,20 @@ function versionRow({ revision, timestamp_ms: writtenAt, author, size, lease }, 
   }
   const element = row([
     link(formatNumber(revision), treeUrl({ ...route, revision, against: '' })),
-    `put ${formatSize(size)}`,
+    ['put ', describeValue(value, size)],
     ...authorAndTime,
     before ? link('Changes', treeUrl({ ...route, revision, against: before.revision })) : '',
   ])
   if (revision === selection.displayedVersion?.revision) element.ariaCurrent = 'true'
   return element
+}
+
+// The server sends only short values.
+function describeValue(base64, size) {
+  const text = base64 && plainText(bytesFromJson({ base64 }))
+  if (!text) return createElement('span.muted', formatSize(size))
+  const label = escapeBytes(text)
+  return createElement('code', label, { title: label })
 }
 
 async function loadOlderVersions() {

@@ -7,8 +7,8 @@ import { updateTable } from './tables.js'
 
 export function renderLeases() {
   const { rows = [], locks = [], problem: errorMessage, more_leases: moreLeases, more_locks: moreLocks } = store.leases
-  updateTable($('locks'), locks.map(lockCells))
-  updateTable($('leases'), rows.map(leaseCells))
+  updateTable($('locks'), locks, lockCells)
+  updateTable($('leases'), rows, leaseCells)
   const total = Math.max(rows.length, store.nodes.find(n => n.up && n.role === 'leader')?.leases ?? 0)
   const unavailableMessage = store.leases.rows ? '' : 'No data available.'
   $('locks-status').textContent =

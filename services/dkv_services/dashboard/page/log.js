@@ -2,6 +2,7 @@
 // The list is virtualized: a small pool of elements is reused for the visible rows.
 
 import { setText } from './elements.js'
+import { renderRecord } from './failures.js'
 import {
   escapeBytes,
   formatDateTime,
@@ -207,7 +208,7 @@ export class LogView {
   }
 
   renderRow(slot, fromTop, row) {
-    const { element, cells } = slot
+    const { element } = slot
     slot.row = row
     slot.fromTop = row ? fromTop : -1
     element.hidden = !row
@@ -219,6 +220,20 @@ export class LogView {
       element.ariaRowIndex = String(fromTop + 2)
     }
     element.tabIndex = fromTop === this.focusedIndex ? 0 : -1
+    renderRecord(
+      row,
+      () => this.renderCells(slot, row),
+      text => this.renderError(slot, text),
+    )
+  }
+
+  // The elements are reused, so they still show another row.
+  renderError({ element, cells }, text) {
+    element.className = 'row bad-record'
+    for (const cell of Object.values(cells)) setText(cell, cell === cells.key ? text : '')
+  }
+
+  renderCells({ element, cells }, row) {
     const style = `row ${row.errorCode ? 'rejected' : row.key === null && !row.detail ? 'internal' : row.op}`
     if (element.className !== style) element.className = style
     setText(cells.time, formatTime(row.proposedAt))

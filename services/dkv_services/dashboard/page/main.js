@@ -3,6 +3,7 @@
 import { renderAccess } from './access.js'
 import { $, setText } from './elements.js'
 import { showEntry } from './entry.js'
+import { renderPart } from './failures.js'
 import { escapeBytes, formatKey, parseKey, pluralize, toBase64Url } from './format.js'
 import { invalidateKey, renderKey } from './key.js'
 import { renderLeases } from './leases.js'
@@ -110,22 +111,26 @@ function scheduleRender() {
   isRenderScheduled = true
   requestAnimationFrame(() => {
     isRenderScheduled = false
-    renderHealth()
-    if (dirty.nodes) renderNodes($('nodes'))
-    if (dirty.nodes || dirty.terms) renderTimeline(timeline)
-    if (dirty.nodes || dirty.leases) renderLeases()
-    if (dirty.nodes || dirty.access) renderAccess()
-    if (dirty.nodes) document.body.classList.toggle('limited', isNonAdmin())
-    // The leader is unknown if no node accepts the dashboard's certificate.
-    if (dirty.nodes) timeline.list.parentElement.hidden = isCertificateRejected() && !store.nodes.some(n => n.up)
-    if (dirty.samples) renderPlots()
+    renderPart('the health summary', renderHealth)
+    if (dirty.nodes) renderPart('the nodes', () => renderNodes($('nodes')))
+    if (dirty.nodes) renderPart('the permissions', renderRestrictions)
+    if (dirty.nodes || dirty.terms) renderPart('the leader history', () => renderTimeline(timeline))
+    if (dirty.nodes || dirty.leases) renderPart('the leases', renderLeases)
+    if (dirty.nodes || dirty.access) renderPart('the access rules', renderAccess)
+    if (dirty.samples) renderPart('the charts', renderPlots)
     if (dirty.tree && currentRoute().view === 'keys' && streamQuery() === stream.query) {
-      renderTree()
-      renderKey()
+      renderPart('the key tree', renderTree)
+      renderKey() // This is asynchronous, and shows its errors in the key's panel.
     }
     for (const part of Object.keys(dirty)) dirty[part] = false
-    log.render()
+    renderPart('the log', () => log.render())
   })
+}
+
+function renderRestrictions() {
+  document.body.classList.toggle('limited', isNonAdmin())
+  // The leader is unknown if no node accepts the dashboard's certificate.
+  timeline.list.parentElement.hidden = isCertificateRejected() && !store.nodes.some(n => n.up)
 }
 
 // Event stream

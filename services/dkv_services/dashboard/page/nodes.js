@@ -1,6 +1,7 @@
 // A card for each node: role and health first, then an overview, Raft statistics and actor utilisation.
 
 import { createElement, setText, updateChildren } from './elements.js'
+import { renderRecord } from './failures.js'
 import { formatDate, formatDateTime, formatNumber, formatSize, pluralize } from './format.js'
 import { store } from './store.js'
 
@@ -11,7 +12,19 @@ const cards = []
 export function renderNodes(root) {
   while (cards.length > store.nodes.length) cards.pop().element.remove()
   while (cards.length < store.nodes.length) cards.push(appendCard(root))
-  for (const [i, node] of store.nodes.entries()) updateCard(cards[i], node)
+  for (const [i, node] of store.nodes.entries()) {
+    renderRecord(
+      node,
+      () => updateCard(cards[i], node),
+      text => showError(cards[i], text),
+    )
+  }
+}
+
+// The rest of the card is hidden, because it may describe an earlier state.
+function showError(card, text) {
+  for (const part of card.element.children) part.hidden = part !== card.problem
+  setText(card.problem, text)
 }
 
 function appendCard(root) {
@@ -33,6 +46,8 @@ function updateCard(card, node) {
   const problem = node.denied || (node.up && node.problem ? `${node.name} ${node.problem}` : node.problem)
   card.element.classList.toggle('leader', node.up && node.role === 'leader')
   card.element.classList.toggle('down', !node.up)
+  card.header.hidden = false
+  card.overview.hidden = false
   card.problem.hidden = !problem
   card.statistics.hidden = !node.up
   card.actors.hidden = !node.up

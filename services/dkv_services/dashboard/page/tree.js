@@ -3,6 +3,7 @@
 // The page always covers the selected key, so updates of the tree also reveal changes to that key.
 
 import { $, createElement, link, setText, updateChildren } from './elements.js'
+import { renderRecord } from './failures.js'
 import { formatKey, formatNumber, parseKey, pluralize } from './format.js'
 import { currentRoute, replaceRoute, routeUrl } from './route.js'
 import { store } from './store.js'
@@ -36,7 +37,8 @@ const folderUrl = prefix => routeUrl({ view: 'keys', prefix })
 export function findRevision(key) {
   const { rows, next } = store.tree
   if (!rows || (next && key >= atob(next))) return undefined
-  return rows.find(([name, revision]) => revision && atob(name) === key)?.[1] ?? 0
+  const encodedKey = btoa(key)
+  return rows.find(([name, revision]) => revision && name === encodedKey)?.[1] ?? 0
 }
 
 export function renderTree() {
@@ -52,10 +54,9 @@ export function renderTree() {
   const isNewPage = $('tree').pageUrl !== treeUrl({ ...route, key: '', revision: '', against: '' })
   $('tree').pageUrl = treeUrl({ ...route, key: '', revision: '', against: '' })
   updateChildren($('tree-path'), path)
-  updateChildren(
-    $('tree-rows'),
-    (rows ?? []).map(row => treeItem(row, route)),
-  )
+  const errorItem = text => createElement('li.bad-record', text)
+  const items = (rows ?? []).map(row => renderRecord(row, () => treeItem(row, route), errorItem))
+  updateChildren($('tree-rows'), items)
   $('tree-rows').style.setProperty('--depth', path.length)
   renderPagination(route)
   setText($('tree-status'), errorMessage ?? statusMessage(route))
@@ -94,7 +95,8 @@ function treeItem([encodedName, revision, isLeased], route) {
 }
 
 function revisionLabel(revision) {
-  return createElement('span.revision', [createElement('span.visually-hidden', 'revision '), formatNumber(revision)])
+  const number = formatNumber(revision)
+  return createElement('span.revision', `rev ${number}`, { title: `Last modified at revision ${number}` })
 }
 
 function renderPagination({ prefix, from }) {

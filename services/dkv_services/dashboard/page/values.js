@@ -6,7 +6,8 @@ const MAX_INDENT_DEPTH = 32 // Without a cap, deeply nested JSON would produce q
 // A string's closing quote is optional, because long values are truncated.
 const JSON_TOKENS = /"[^"\\]*(?:\\.[^"\\]*)*"?|[{[]\s*[}\]]|[{}[\],:]|[^\s{}[\],:"]+/g
 
-function plainText(value) {
+// Return null if the value is binary.
+export function plainText(value) {
   const text = decodeUtf8(value)
   // biome-ignore lint/suspicious/noControlCharactersInRegex: They are what marks a value as binary.
   return text === null || /[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]/.test(text) ? null : text

@@ -125,6 +125,21 @@ def test_tree_shows_single_keys_and_overlapping_ranges(cluster: MemoryCluster) -
     assert asyncio.run(read()) == [b"t/a", b"t/b", b"t/c", b"t/d", b"t/e", b"t/z"]
 
 
+def test_permission_that_cannot_be_listed_does_not_hide_the_others(cluster: MemoryCluster) -> None:
+    put_keys(cluster, ("b", "z"))
+    for key in (b"a" * 4_096, b"b"):
+        cluster.client().access.role_grant("@web", key, key + b"\0")
+
+    async def test() -> None:
+        async with cluster.async_client(name="web", read=[], timeout=60) as kv:
+            tree = Tree(kv, b"", b"")
+            assert await tree.refresh() == [(b"b", b"b\0")]
+            assert row_names(tree) == [b"b"]
+            assert tree.listing["problem"].startswith("Some keys cannot be listed: ")
+
+    asyncio.run(test())
+
+
 @pytest.mark.parametrize("permissions", [{}, {"name": "web", "read": ["a/", "b"]}])
 def test_tree_follows_puts_and_deletes(cluster: MemoryCluster, permissions: dict[str, Any]) -> None:
     async def wait_for_rows(tree: Tree, *expected: bytes) -> None:
