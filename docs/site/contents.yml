@@ -81,6 +81,7 @@ subtrees:
       - file: docs/operations/installation-reference
       - file: docs/operations/backup-reference
       - file: docs/operations/restore-reference
+      - file: docs/reference/dashboard
       - file: docs/limits
       - file: docs/protocol
       - file: docs/stability
