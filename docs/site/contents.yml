@@ -55,6 +55,7 @@ subtrees:
     entries:
       - file: docs/access-control
       - file: docs/certificates
+      - file: docs/stolen-keys
       - file: docs/security
 
   - caption: Replacing etcd
@@ -82,6 +83,8 @@ subtrees:
       - file: docs/operations/backup-reference
       - file: docs/operations/restore-reference
       - file: docs/reference/dashboard
+      - file: docs/reference/certificates
+      - file: docs/reference/helm-chart
       - file: docs/limits
       - file: docs/protocol
       - file: docs/stability

@@ -53,6 +53,9 @@ EXPECTED_PAGES = {
     "ran twice": "run-once",
     "django settings": "dynamic-configuration",
     "pydantic-settings": "dynamic-configuration",
+    "stolen admin key": "stolen-keys",
+    "compromised key": "stolen-keys",
+    "leaked key": "stolen-keys",
     # Spellings that the documentation does not use.
     "quickstart": "quick-start",
     "authorization": "access-control",

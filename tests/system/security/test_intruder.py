@@ -1,4 +1,4 @@
-"""The procedures in docs/security.md remove an intruder who made every kind of access change."""
+"""A reset, online or in a restore, removes an intruder who made every kind of access change."""
 
 from pathlib import Path
 

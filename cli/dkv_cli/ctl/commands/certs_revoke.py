@@ -115,7 +115,7 @@ def _print_next_steps(
     if ADMIN in roles or (user and ADMIN in user.roles):
         print_note(
             "If this admin's credentials were stolen, the attacker may have added users. Remove "
-            'them with `dkvctl access reset`; see "Compromised admin key" in docs/security.md.'
+            "them with `dkvctl access reset`; see docs/stolen-keys.md."
         )
     if user:
         print_note(
@@ -225,7 +225,7 @@ def _node_instructions(name: str, directory: Path) -> str:
         f"  3. Run `dkvctl member add {name}`.\n"
         f"  4. Start {name} with its new key and an empty data directory.\n"
         "If the node's files were stolen, the attacker also has the server key and can impersonate "
-        'the cluster to clients. Follow "Compromised node key" in docs/security.md.'
+        'the cluster to clients. Follow "Replace a stolen node key" in docs/stolen-keys.md.'
     )
 
 
