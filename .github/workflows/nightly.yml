@@ -41,7 +41,7 @@ jobs:
           - part: mutants
           - part: components
           - part: system
-            apt: sudo
+            apt: curl nftables sudo
           - part: floods
           - part: chaos
           - part: bindings
