@@ -54,7 +54,7 @@ EXPECTED_PAGES = {
     "django settings": "dynamic-configuration",
     "pydantic-settings": "dynamic-configuration",
     "stolen admin key": "stolen-keys",
-    "compromised key": "stolen-keys",
+    "compromised key": "security",
     "leaked key": "stolen-keys",
     # Spellings that the documentation does not use.
     "quickstart": "quick-start",
