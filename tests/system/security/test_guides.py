@@ -89,10 +89,7 @@ def restore(site: Site, source: str, options: Block) -> None:
             systemctl stop dkv@$NAME
             mv /var/lib/dkv/$NAME /var/lib/dkv/old
         """)
-    site.nodes[0].run(f"""
-        dkv --env-file /etc/dkv/env {source} --name n1 {options.text}
-        chown -R dkv:dkv /var/lib/dkv
-    """)
+    site.nodes[0].run(f"dkv --env-file /etc/dkv/env {source} --name n1 {options.text}")
     for node in site.nodes:
         node.run("systemctl enable --now dkv@$NAME")
 
