@@ -308,3 +308,12 @@ def test_inspect_needs_neither_file_modes_nor_locks(tmp_path: Path, function: st
     with patch(function, side_effect=OSError(errno.ENOTSUP, "Operation not supported")):
         result = CliRunner().invoke(inspect, [str(directory)])
     assert result.exit_code == 0, result.output
+
+
+def test_temporary_copies_are_made_on_the_data_volume(tmp_path: Path) -> None:
+    survivor = create_directory(tmp_path / "a", SHORT_LOG)
+    options = ("--name=n1", "--initial-cluster=n1=a", "--insecure")
+    with patch("tempfile.tempdir", str(tmp_path / "missing")):
+        result = run_recover(survivor, "--new-data-dir", tmp_path / "new", *options)
+    assert result.exit_code == 0, result.exception
+    assert not any(path.is_dir() for path in (tmp_path / "new").iterdir())
