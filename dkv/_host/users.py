@@ -8,9 +8,10 @@ The ids apply to all threads. For any user other than root, nothing here has an 
 """
 
 import os
+import stat
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,6 +30,7 @@ class Account(NamedTuple):
 
 
 ROOT = Account("root", 0, 0)
+_MAX_NESTED_LINKS = 8
 
 
 def is_root() -> bool:
@@ -42,23 +44,26 @@ def find_owner(path: Path) -> Account:
     That is the first owner other than root on the way to it, who decides where the rest leads.
     """
     status = next((item for item in _stat_along(path) if item.st_uid != ROOT.uid), None)
-    if status is None or sys.platform == "win32":
-        return ROOT
-    try:
-        entry = pwd.getpwuid(status.st_uid)
-    except KeyError:  # In a container, a user often has no name.
-        return Account(str(status.st_uid), status.st_uid, status.st_gid)
-    return Account(entry.pw_name, entry.pw_uid, entry.pw_gid)
+    return _find_account(status.st_uid, status.st_gid) if status else ROOT
 
 
-def _stat_along(path: Path) -> Iterator[os.stat_result]:
-    """Yield the status of each component, from the top, as far as the current user can reach."""
-    path = path.absolute()
-    for component in (*reversed(path.parents), path):
-        try:
-            yield component.stat()
-        except OSError:
-            return
+def _find_account(uid: int, default_gid: int) -> Account:
+    if sys.platform != "win32":
+        with suppress(KeyError):  # In a container, a user often has no name.
+            entry = pwd.getpwuid(uid)
+            return Account(entry.pw_name, uid, entry.pw_gid)
+    return Account(str(uid), uid, default_gid)
+
+
+def _stat_along(path: Path, depth: int = 0) -> Iterator[os.stat_result]:
+    """Yield the status of each directory, link and file on a path that the user can reach."""
+    with suppress(OSError):
+        path = path.absolute()
+        for component in (*reversed(path.parents), path):
+            status = component.lstat()
+            yield status
+            if stat.S_ISLNK(status.st_mode) and depth < _MAX_NESTED_LINKS:
+                yield from _stat_along(component.parent / component.readlink(), depth + 1)
 
 
 @contextmanager
@@ -70,39 +75,46 @@ def acting_as(account: Account) -> Iterator[None]:
     """
     with ExitStack() as undo:
         if sys.platform != "win32" and os.geteuid() != account.uid:
-            previous = (os.geteuid(), os.getegid(), os.getgroups())
-            try:
-                _set_ids(account.uid, account.gid, [])
-            except OSError as error:
-                raise Misconfigured(
-                    f"cannot switch to the user {account.name}: {error.strerror}; run the command "
-                    "as that user"
-                ) from error
-            undo.callback(_set_ids, *previous)
+            previous = _find_account(os.geteuid(), os.getegid())
+            _switch_to(account)
+            undo.callback(_switch_to, previous)
         yield
 
 
-def _set_ids(uid: int, gid: int, groups: list[int]) -> None:
+def _switch_to(account: Account) -> None:
     if sys.platform != "win32":
-        os.seteuid(ROOT.uid)  # Only root may make the other changes.
-        os.setgroups(groups)
-        os.setegid(gid)
-        os.seteuid(uid)
+        try:
+            os.seteuid(ROOT.uid)  # Only root may make the other changes.
+            os.initgroups(account.name, account.gid)  # The same groups as systemd gives the user.
+            os.setegid(account.gid)
+            os.seteuid(account.uid)
+        except OSError as error:
+            raise Misconfigured(
+                f"cannot switch to the user {account.name}: {error.strerror}; run the command as "
+                "that user"
+            ) from error
 
 
-@contextmanager
-def as_caller(path: Path | None) -> Iterator[None]:
+def as_caller(path: Path | None) -> AbstractContextManager[None]:
     """Within `acting_as`, return to root to open a path that root has named.
 
-    A path that leads through a directory of the current user is opened as that user, because it
-    could be a link to something that only root may read.
+    A path that the current user could have redirected is opened as that user, because it could
+    lead to something that only root may read.
 
     Args:
         path: The file or directory, or None for something else, such as a bucket.
     """
-    with ExitStack() as stack:
-        if sys.platform != "win32" and is_root():
-            owners = {status.st_uid for status in _stat_along(path)} if path else set()
-            if os.geteuid() not in owners:
-                stack.enter_context(acting_as(ROOT))
-        yield
+    if sys.platform != "win32" and is_root() and not (path and _is_suspect(path, os.geteuid())):
+        return acting_as(ROOT)
+    return nullcontext()
+
+
+def _is_suspect(path: Path, uid: int) -> bool:
+    if any(status.st_uid == uid for status in _stat_along(path)):
+        return True
+    # A copy of the user's directory may be out of their reach, but still contain their links.
+    with acting_as(ROOT):
+        return any(
+            stat.S_ISLNK(status.st_mode) and status.st_uid != ROOT.uid
+            for status in _stat_along(path)
+        )

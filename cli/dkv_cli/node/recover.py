@@ -72,11 +72,10 @@ def recover(
     """
     if params["reset_access"] and not new_directory:
         raise Misconfigured("--reset-access requires --new-data-dir; or pass it to `dkv restore`")
-    reset = pop_reset_options(params).load(params["certs"])
+    requested_reset = pop_reset_options(params)
     if new_directory and not (params["name"] and params["initial_cluster"]):
         raise Misconfigured("--new-data-dir requires --name and --initial-cluster")
     options = parse_restore_options(params) if new_directory else None
-    seed = options.seed(generate_restore_id()) if options else None
     if new_directory and file and is_stdout(file):
         raise Misconfigured(
             "--new-data-dir cannot be used when saving to standard output; pass "
@@ -90,6 +89,9 @@ def recover(
                 "--new-data-dir is one of the surviving directories; choose another"
             )
         click.get_current_context().with_resource(as_node_user(new_directory, options.key_file))
+    reset = requested_reset.load(params["certs"])
+    seed = options.seed(generate_restore_id()) if options else None
+    if new_directory and options:
         begin_restore(new_directory)
         options.check_member_certificates()
     # The data volume is made for this much data, and may be encrypted, whereas /tmp may be neither.

@@ -42,8 +42,9 @@ class AccessReset(NamedTuple):
 
     def confirm_and_apply(self, backup: VerifiedBackup) -> VerifiedBackup:
         """Return the backup with its rules reset. Raise `CommandError` if the user declines."""
-        # This loads the client, which would slow down --help.
-        from dkv_services.admin.access_reset import build_reset_rules, plan_reset
+        # This loads the client, which would slow down --help. Perhaps only root can read it.
+        with as_caller(None):
+            from dkv_services.admin.access_reset import build_reset_rules, plan_reset
 
         plan = plan_reset(unpack_access(backup.summary.header.access), self.records)
         confirm_reset(plan, yes=self.yes)

@@ -51,7 +51,7 @@ def copy_data_directory(directory: Path, scratch: Path | None = None) -> Iterato
             for file in files:
                 with (
                     (copy / file.name).open("wb") as target,
-                    as_caller(directory),
+                    as_caller(file),
                     file.open("rb") as source,
                 ):
                     shutil.copyfileobj(source, target)

@@ -20,6 +20,7 @@ from tests.support.backup.survivors import LONG_LOG, SHORT_LOG, create_directory
 from tests.support.host.platforms import linux_only
 from tests.support.host.privileges import WITHOUT_CAPABILITIES, privileges
 from tests.support.host.scratch import scratch_directory
+from tests.support.project.markdown import ROOT
 
 pytest.importorskip("pyrage", reason="pyrage is not installed")
 pytestmark = [pytest.mark.ci, linux_only("setpriv")]
@@ -75,7 +76,6 @@ def assert_user_can_start_node(result: subprocess.CompletedProcess[str]) -> None
     [
         "home/repository --identity=home/key",
         "home/backup.dkv.age --identity=home/key",
-        "home/backup.dkv --reset-access --revocations=home/revoked --yes",
     ],
 )
 def test_restore_reads_as_root_and_writes_as_the_user(arguments: str) -> None:
@@ -118,6 +118,33 @@ def test_link_cannot_make_root_read(command: tuple[str, ...], target: str) -> No
     options = ["--identity=home/key"] if command is RESTORE else []
     assert "Permission denied" in run(*command, "lib/link", *options).stdout
     assert not Path("lib/n1/log.db").exists()
+
+
+def test_link_in_a_copied_survivor_cannot_make_root_read() -> None:
+    Path("home/survivor/state.9.db").symlink_to(Path("home/key").absolute())
+    give_to_user("home/survivor")
+    assert "Permission denied" in run(*RECOVER, "home/survivor").stdout
+
+
+def test_link_behind_a_link_of_root_cannot_make_root_write() -> None:
+    Path("data").symlink_to("lib/n1")
+    Path("lib/n1").symlink_to("../home")
+    result = run(*DKV, "restore", *CLUSTER, "--data-dir=data", "home/backup.dkv")
+    assert not Path("home/lock").exists()
+    assert result.returncode == ExitCode.DISK_UNWRITABLE, result.stdout
+
+
+def test_link_cannot_make_root_read_the_trust_file() -> None:
+    Path("lib/trust").symlink_to("../home/key")
+    options = ("--name=n1", "--initial-cluster=n1=a", "--certs=lib", "--new-data-dir=lib/n1")
+    assert "Permission denied" in run(*DKV, "recover", "home/survivor", *options).stdout
+
+
+def test_user_need_not_be_able_to_read_the_code() -> None:
+    Path("home/services").symlink_to(ROOT / "services")
+    private_code = ("env", f"PYTHONPATH={Path('home/services').absolute()}")
+    reset = ("--reset-access", "--revocations=home/revoked", "--yes")
+    assert_user_can_start_node(run(*private_code, *RESTORE, "home/backup.dkv", *reset))
 
 
 def test_root_does_not_keep_the_data_of_a_node_whose_key_is_the_users() -> None:
