@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # The programs that .ci/run installs for the tests. Debian 12's own etcd is too old.
 TOOLS := $(CURDIR)/build/tools
-export PATH := $(TOOLS)/etcd/bin:$(PATH):$(TOOLS)/biome/bin:$(TOOLS)/helm/bin:$(TOOLS)/weed/bin
+export PATH := $(TOOLS)/etcd/bin:$(PATH):$(TOOLS)/biome/bin:$(TOOLS)/helm/bin:$(TOOLS)/weed/bin:$(TOOLS)/compose/bin
 
 # A target that depends on $(INSTALLED)-NAME gets dkv and the packages of requirements/NAME.txt.
 INSTALLED := $(VENV)/.installed
@@ -159,7 +159,7 @@ compose-rotate:  ## Rotate that cluster's CA and all keys: STEP=start, clients, 
 	@sh compose/rotate.sh $(COMPOSE)
 
 compose-down:  ## Remove the containers of compose-up; VOLUMES=1 also deletes data and certificates, but no backups.
-	@cd compose && $(COMPOSE) down --remove-orphans $(if $(VOLUMES),--volumes)
+	@sh compose/down.sh $(COMPOSE)
 
 # Build from scratch: Sphinx only warns about pages that it rereads, and keeps deleted pages.
 SITE = rm -rf build/site && $(BIN)/sphinx-build --quiet --fail-on-warning --conf-dir docs/site . build/site

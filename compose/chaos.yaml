@@ -1,6 +1,6 @@
-# Inject faults into the cluster under load, and check that all responses are linearizable:
-#   docker compose -f compose.yaml -f chaos.yaml run --rm chaos
-# For five nodes, add `-f five.yaml` before `-f chaos.yaml`. Do not run this against a cluster in use.
+# Inject faults into the cluster under load, and check that all responses are linearizable. In .env:
+#   COMPOSE_FILE=compose.yaml:chaos.yaml
+# Then run `docker compose run --rm chaos`. Do not run this against a cluster in use.
 
 services:
   chaos:

@@ -2,8 +2,7 @@
 # this directory. All settings are in .env. Use the ctl service to run dkvctl:
 #   docker compose run --rm ctl put greeting hello
 #   docker compose run --rm ctl status
-# Optional overlays: five.yaml, chaos.yaml, monitoring.yaml, etcd.yaml and patroni.yaml.
-# See docs/operations/compose.md.
+# To add an overlay, or to include this file in your own project, see docs/operations/compose.md.
 
 x-endpoints: &endpoints n1:3000 n2:3000 n3:3000
 

@@ -1,7 +1,7 @@
-# Serve the etcd API on all three nodes, with TLS and authentication:
-#   docker compose -f compose.yaml -f etcd.yaml up -d
+# Serve the etcd API on all three nodes, with TLS and authentication. In .env:
+#   COMPOSE_FILE=compose.yaml:etcd.yaml
 # Other containers connect to https://NODE:2379. The admin user authenticates with the certificate
-# admin.etcd.crt. To add more users, see docs/operations/compose.md.
+# admin.etcd.crt. See docs/operations/compose.md.
 
 x-port: &port
   DKV_LISTEN_ETCD: :2379

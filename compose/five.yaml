@@ -1,7 +1,7 @@
-# Grow the cluster to five nodes:
-#   docker compose -f compose.yaml -f five.yaml up -d
-# n4 and n5 join as learners and become voters once they have caught up. Include this file in all
-# later commands, until you remove both nodes with `docker compose run --rm ctl member remove NAME`.
+# Grow the cluster to five nodes. In .env:
+#   COMPOSE_FILE=compose.yaml:five.yaml
+# n4 and n5 join as learners and become voters once they have caught up. To return to three nodes,
+# see docs/operations/compose.md.
 
 services:
   certs:

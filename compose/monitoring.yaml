@@ -1,5 +1,5 @@
-# Run Prometheus and Grafana, with the dkv dashboard from grafana/ preinstalled:
-#   docker compose -f compose.yaml -f monitoring.yaml up -d
+# Run Prometheus and Grafana, with the dkv dashboard from grafana/ preinstalled. In .env:
+#   COMPOSE_FILE=compose.yaml:monitoring.yaml
 # Open http://127.0.0.1:3300 and log in as admin, with the GRAFANA_PASSWORD from .env.
 
 services:

@@ -1,5 +1,5 @@
-# Three PostgreSQL servers managed by Patroni, which uses dkv's etcd API for leader election:
-#   docker compose -f compose.yaml -f etcd.yaml -f patroni.yaml up -d --build
+# Three PostgreSQL servers managed by Patroni, which uses dkv's etcd API for leader election. In .env:
+#   COMPOSE_FILE=compose.yaml:etcd.yaml:patroni.yaml
 # See docs/patroni.md for details.
 
 x-server: &server

@@ -23,8 +23,7 @@ cd "$(dirname "$0")"
 . ./settings.sh
 [ -n "$backup_url${SNAPSHOT:-}" ] || fail "DKV_BACKUP_URL is not set; set it in compose/.env, or add SNAPSHOT=FILE"
 [ "${KEEP_REVISION:-}" = 1 ] || KEEP_REVISION=
-# Without its overlay, a node would keep its old data, or come back without the etcd API.
-require_all_overlays "$compose"
+require_all_overlays
 case ${RESET_ACCESS:-} in
 "" | 1) ;;
 *) fail "RESET_ACCESS must be 1 or unset" ;;

@@ -1,4 +1,4 @@
-# Sourced by up.sh, restore.sh and rotate.sh, in this directory.
+# Sourced by the scripts behind the make targets, in this directory.
 
 # setting NAME: print a setting from the environment or else from .env, as Compose would.
 setting() {

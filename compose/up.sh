@@ -5,6 +5,7 @@
 set -eu
 cd "$(dirname "$0")"
 . ./settings.sh
+. ./checks.sh
 compose=$*
 timeout_s=${WAIT_SECONDS:-120}
 
@@ -26,6 +27,7 @@ wait_for() {
     done
 }
 
+require_all_overlays
 $compose up --detach --build
 echo "Waiting for the cluster to become healthy..."
 deadline=$(($(date +%s) + timeout_s))

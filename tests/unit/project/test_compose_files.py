@@ -41,7 +41,7 @@ def test_env_file_defines_exactly_the_used_variables() -> None:
     references = {
         name for file in COMPOSE_FILES for name in re.findall(r"\$\{(\w+)", file.read_text())
     }
-    assert references | {"COMPOSE_PROJECT_NAME"} == set(_read_env_file())
+    assert references | {"COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR"} == set(_read_env_file())
 
 
 def test_env_file_settings_have_comments() -> None:

@@ -15,10 +15,13 @@ case " $* " in *" $FAIL_ONCE "*)
     if mkdir "$0.failed" 2>/dev/null; then echo "the cause" >&2; exit 8; fi
 esac
 if [ "$2" = exec ]; then echo "a warning" >&2; echo "{LINK}"; fi
+if [ "$1" = ps ]; then echo "$STARTED_WITH"; fi
 """
 
 
-def _compose_up(directory: Path, fail_once: str, wait_s: int) -> subprocess.CompletedProcess[str]:
+def _compose_up(
+    directory: Path, fail_once: str, wait_s: int, **variables: str
+) -> subprocess.CompletedProcess[str]:
     docker = directory / "docker"
     docker.write_text(FAKE_DOCKER)
     docker.chmod(0o755)
@@ -29,6 +32,7 @@ def _compose_up(directory: Path, fail_once: str, wait_s: int) -> subprocess.Comp
             "PATH": f"{directory}:{os.environ['PATH']}",
             "FAIL_ONCE": fail_once,
             "DKV_BACKUP_URL": "./backups",
+            **variables,
         },
         capture_output=True,
         text=True,
@@ -57,3 +61,25 @@ def test_failure_is_reported_with_its_cause(tmp_path: Path, fail_once: str, mess
     assert result.returncode != 0
     assert message in result.stderr
     assert "is healthy" not in result.stdout
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("started_with", "unlisted"),
+    [
+        ("compose.yaml,five.yaml", None),
+        ("/other/checkout/compose.yaml,/other/checkout/five.yaml\n/here/compose.yaml", None),
+        ("compose.yaml\n/here/compose.yaml,/here/etcd.yaml,/here/five.yaml", "etcd.yaml"),
+        ("compose.yaml,etcd.yaml,patroni.yaml", "etcd.yaml:patroni.yaml"),
+    ],
+)
+def test_unlisted_overlay_is_refused(
+    tmp_path: Path, started_with: str, unlisted: str | None
+) -> None:
+    files = "compose.yaml:./five.yaml"
+    result = _compose_up(tmp_path, "nothing", 0, STARTED_WITH=started_with, COMPOSE_FILE=files)
+    if unlisted:
+        assert result.returncode != 0
+        assert f"started with {unlisted}, which COMPOSE_FILE does not list" in result.stderr
+    else:
+        assert result.returncode == 0, result.stderr
