@@ -3,6 +3,8 @@
 #                                   copy each container's files to its volume.
 # dkv-certs renew [OPTION] NAME…    Renew these certificates (nodes, server or admin) first. Takes
 #                                   the options of `dkvctl certs renew`, such as --new-key.
+# dkv-certs client NAME --bundle -  Print a bundle for an application. Unless --endpoint is given, it
+#                                   has the nodes' addresses in the Docker network.
 # dkv-certs client|node|etcd NAME…  Run that `dkvctl certs` command first, to readmit a revoked name.
 # dkv-certs rotate STEP [OPTION]…   Run `dkvctl certs rotate` first. `make compose-rotate` uses this.
 #
@@ -13,7 +15,6 @@
 # DKV_CERT_ETCD_USERS       Users of the etcd port besides admin. Each has a volume /certs/NAME.
 # DKV_CERT_DASHBOARD_ROLE   If set, /certs/dashboard gets a certificate with this role.
 # DKV_CERT_BACKUP_AGENT     If set, /certs/backup gets a certificate with this name and the role backup.
-# DKV_CERT_CLIENTS          Applications, without a role. Each has a volume /certs/NAME.
 set -eu
 umask 077
 owner=10001:10001
@@ -21,7 +22,14 @@ cd /authority
 
 action=${1:-}
 case $action in renew | rotate | client | node | etcd)
-    dkvctl certs "$@" --dir .
+    [ -e nodes ] || { echo "Error: there is no CA yet; start the cluster first" >&2; exit 2; }
+    if [ "$action" = client ]; then
+        # A bundle gets the endpoints that dkvctl is configured with.
+        DKVCTL_ENDPOINT=$(printf '%s:3000 ' $(cat nodes)) DKVCTL_CERTS=. dkvctl certs "$@" --dir .
+        exec >&2 # The report below must not end up in a bundle on standard output.
+    else
+        dkvctl certs "$@" --dir .
+    fi
     set -- $(cat nodes)
 esac
 [ $# -gt 0 ] || { echo "usage: dkv-certs NODE... (for example: dkv-certs n1 n2 n3)" >&2; exit 2; }
@@ -87,11 +95,6 @@ if [ -n "${DKV_CERT_BACKUP_AGENT:-}" ]; then
     touch revoked # A restore reads it from this volume.
     install_files backup revoked trust "$name.cert" "$name.key"
 fi
-
-for name in ${DKV_CERT_CLIENTS:-}; do
-    issue client "$name"
-    install_files "$name" trust "$name.cert" "$name.key"
-done
 
 [ -n "$etcd" ] || exit 0
 users=${DKV_CERT_ETCD_USERS:-}

@@ -15,7 +15,7 @@ case ${STEP:-} in
 start | clients | nodes | finish) ;;
 *) fail "set STEP to start, clients, nodes or finish, in this order" ;;
 esac
-require_all_overlays "$compose" # An overlay's containers would not get their new files.
+require_all_overlays
 
 set -- "$STEP"
 status=
@@ -31,9 +31,10 @@ elif [ "$STEP" != start ]; then
 fi
 printf '%s\n' "$status" | $compose run --rm -T certs rotate "$@"
 echo
-echo "The containers of this project have their new files. Copy files only to other clients."
+echo "The cluster's own containers have their new files."
 case $STEP in
 start) echo "Next: make compose-rotate STEP=clients" ;;
-clients) echo "Next: restart etcd clients, and then run make compose-rotate STEP=nodes" ;;
+clients) echo "Next: replace all bundles, restart etcd clients, and run make compose-rotate STEP=nodes" ;;
 nodes) echo "Next: make compose-rotate STEP=finish" ;;
+finish) echo "Next: replace all bundles once more, and restart etcd clients" ;;
 esac

@@ -13,7 +13,6 @@ COPY cli /src/cli
 RUN /opt/greeter/bin/pip install --no-cache-dir -c /src/runtime.txt /src
 WORKDIR /app
 COPY examples/fastapi_service/greeter.py .
-# This user owns the certificates.
-USER 10001
+USER 1000
 EXPOSE 8000
 CMD ["/opt/greeter/bin/uvicorn", "--factory", "greeter:create_app", "--host", "0.0.0.0"]
