@@ -78,6 +78,7 @@ subtrees:
           - file: docs/reference/lowlevel
       - file: docs/reference/client-behaviour
       - file: docs/reference/guarantees
+      - file: docs/reference/compose
       - file: docs/operations/reference
       - file: docs/operations/installation-reference
       - file: docs/operations/backup-reference

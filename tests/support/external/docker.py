@@ -19,6 +19,25 @@ def find_compose_command() -> list[str]:
     raise MissingPrerequisiteError("neither `docker compose` nor `docker-compose` is installed")
 
 
+def find_modern_compose() -> list[str]:
+    """Return a Compose of version 2.24 or newer, even if an older one comes first on the PATH.
+
+    Raises:
+        MissingPrerequisiteError: There is none.
+    """
+    # Try the features, because conda-forge's build reports its version as "dev".
+    probe = b"include: []\nservices: {a: {image: a, env_file: [{path: a, required: false}]}}"
+    programs = [[os.path.abspath(f"{path}/docker-compose")] for path in os.get_exec_path()]
+    for command in (["docker", "compose"], *programs):
+        with suppress(OSError):
+            check = [*command, "--project-name=probe", "--file=-", "config"]
+            if subprocess.run(check, input=probe, capture_output=True).returncode == 0:
+                return command
+    raise MissingPrerequisiteError(
+        "Docker Compose 2.24 or newer is not installed; `.ci/run compose-test` installs it"
+    )
+
+
 def find_base_image() -> str:
     """Return $BASE_IMAGE, or else the image that `make compose-up` would use.
 

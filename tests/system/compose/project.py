@@ -1,32 +1,33 @@
-"""The Docker Compose project in `compose/`, with separate names, ports and volumes for tests."""
+"""A copy of the Compose project in `compose/`, with separate names, ports and volumes for tests."""
 
 import json
 import os
-import subprocess
-import tarfile
+import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
-from io import BytesIO
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
 from dkv._errors import DkvError
-from dkv._security.identity import load_identity
 from dkv.client import Client
+from dkv.client._config.bundle import load_bundle
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from dkv_services.check.linearizability.recorder import Recorder
 from tests.support.compatibility import next_release
-from tests.support.external.docker import COMPOSE_DIRECTORY, find_compose_command
+from tests.support.external.docker import find_compose_command
 from tests.support.external.external_commands import run
 from tests.support.protocol.raw_client import RawClient, RawResponse
 from tests.support.waiting import wait_until
 from tests.support.workload.runner import Workload
+from tests.system.compose.guide import copy_source, read_blocks, run_block
 
 WAIT_TIMEOUT_S = 60.0
 _FIRST_PORT = 24_001
+_FIRST_ETCD_PORT = 24_011
 _METRICS_PORT = 9464  # inside the Docker network
 DASHBOARD_PORT = 24_080
 INITIAL_MEMBERS = ("n1", "n2", "n3")
@@ -62,27 +63,61 @@ class Project:
         self.base = base  # The base image from which the dkv image is built.
         self.image = name
         self.next_image = f"{name}-next"
-        self.files = ["compose.yaml"]
         self._compose = find_compose_command()
         self._ports = {node: _FIRST_PORT + n for n, node in enumerate(ALL_NODES)}
         ports = {f"DKV_PORT_{n.upper()}": str(port) for n, port in self._ports.items()}
-        names = {"COMPOSE_PROJECT_NAME": name, "DKV_IMAGE": name, "DKV_BASE_IMAGE": base}
+        ports |= {f"DKV_ETCD_PORT_N{n + 1}": str(_FIRST_ETCD_PORT + n) for n in range(3)}
+        names = {"COMPOSE_PROJECT_NAME": name, "DKV_IMAGE": name}
+        bases = {"DKV_BASE_IMAGE": base, "BASE_IMAGE": base}
         others = {"DKV_DASHBOARD_PORT": str(DASHBOARD_PORT), "DKV_CHAOS_SECONDS": "20"}
-        self._environment = {**os.environ, **names, **ports, **others}
-        self.configure(DKV_BACKUP_URL="")  # Never write to the developer's own repository.
-        self._certs = tempfile.TemporaryDirectory(prefix="dkv-compose-")
+        # Never use the developer's own overlays, or write to their backups.
+        inherited = {k: v for k, v in os.environ.items() if not k.startswith(("DKV", "COMPOSE_"))}
+        self._environment = inherited | names | bases | ports | others
+        self.configure(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+        self._source = tempfile.TemporaryDirectory(prefix="dkv-compose-")
+        self._directory = Path(self._source.name, "compose")
+        self._bundle = Path(self._source.name, "admin.dkvkey")
+        copy_source(Path(self._source.name))
+        self.edit_settings("DKV_BACKUP_URL=")
+        self.use_overlays()
+
+    # -- the guide -------------------------------------------------------------------------------
+    def edit_settings(self, lines: str) -> None:
+        """Set variables in compose/.env, where the last assignment wins."""
+        with (self._directory / ".env").open("a") as file:
+            print(lines, file=file)
+
+    def use_overlays(self, *files: str) -> None:
+        self.edit_settings(f"COMPOSE_FILE={':'.join(['compose.yaml', *files])}")
+
+    def shell(self, script: str) -> str:
+        """Run commands of the guide, with this project's names and ports."""
+        replacements = {
+            "docker compose": " ".join(self._compose),
+            "make compose-": "make --directory .. compose-",
+            "dkv_n": f"{self.name}_n",
+            "localhost:2379": f"localhost:{_FIRST_ETCD_PORT}",
+            "127.0.0.1:3001,127.0.0.1:3002,127.0.0.1:3003": ",".join(self.endpoints()),
+        }
+        for printed, actual in replacements.items():
+            script = script.replace(printed, actual)
+        return run("sh", "-ec", script, cwd=self._directory, env=self._environment, input=b"")
+
+    def follow(self, heading: str) -> None:
+        """Apply the settings and run the commands in a section of the guide."""
+        for block in read_blocks(heading):
+            if block.info == "ini":
+                self.edit_settings(block.content)
+            else:
+                run_block(block, self.shell)
 
     # -- Docker ----------------------------------------------------------------------------------
     def compose(self, *args: str, **options: Any) -> str:
-        files = [arg for file in self.files for arg in ("-f", file)]
-        return run(
-            *self._compose, *files, *args, cwd=COMPOSE_DIRECTORY, env=self._environment, **options
-        )
+        return run(*self._compose, *args, cwd=self._directory, env=self._environment, **options)
 
     def make(self, *args: str) -> str:
         """Run a make target, such as compose-up, on this project."""
-        settings = {"BASE_IMAGE": self.base, "COMPOSE_FILE": ":".join(self.files)}
-        return run("make", *args, cwd=COMPOSE_DIRECTORY.parent, env=self._environment | settings)
+        return run("make", *args, cwd=self._source.name, env=self._environment)
 
     def configure(self, **settings: str) -> None:
         """Override settings of .env in all later commands."""
@@ -126,27 +161,22 @@ class Project:
         self._environment["DKV_IMAGE"] = image
         self.compose("up", "--detach", "--no-deps", node)
 
-    def fetch_certificates(self) -> Path:
-        """Copy the admin's credentials here in the documented way, and return their directory."""
-        tar = ("run", "--rm", "-T", "--entrypoint", "tar", "ctl", "-c", "-C", "/certs", ".")
-        command = [*self._compose, *tar]
-        result = subprocess.run(
-            command, cwd=COMPOSE_DIRECTORY, env=self._environment, capture_output=True
-        )
-        with tarfile.open(fileobj=BytesIO(result.stdout)) as archive:
-            # Avoid `extractall`: when root may not chown a file, it also skips setting the mode.
-            for member in archive:
-                if content := archive.extractfile(member):
-                    file = Path(self._certs.name, Path(member.name).name)
-                    file.touch(member.mode)
-                    file.write_bytes(content.read())
-        return Path(self._certs.name)
+    def fetch_bundle(self) -> None:
+        """Make the admin's bundle. Clients that are running load it too."""
+        text = self.compose("run", "--rm", "-T", "certs", "client", "admin", "--bundle", "-")
+        new_file = self._bundle.with_suffix(".new")
+        new_file.touch(0o600)
+        new_file.write_text(f"{text}\n")
+        new_file.replace(self._bundle)
 
     def close(self) -> None:
-        self.files = ["compose.yaml", "five.yaml"]
+        self.use_overlays("five.yaml")
         self.compose("down", "--volumes", "--remove-orphans", "--timeout", "5")
         run("docker", "image", "rm", "--force", self.image, self.next_image)
-        self._certs.cleanup()
+        # Backups belong to the containers' user, so this process could not delete them.
+        volume = f"--volume={self._directory}:/host"
+        run("docker", "run", "--rm", volume, self.base, "rm", "-rf", "/host/backups")
+        self._source.cleanup()
 
     # -- clients ---------------------------------------------------------------------------------
     def endpoints(self, *nodes: str) -> list[str]:
@@ -157,13 +187,7 @@ class Project:
 
         The addresses that the nodes advertise do not resolve outside the Docker network.
         """
-        certs = Path(self._certs.name)
-        credentials = {
-            "cert": certs / "admin.cert",
-            "key": certs / "admin.key",
-            "cacert": certs / "trust",
-        }
-        return Client(self.endpoints(*nodes), pin=True, timeout=timeout, **credentials)
+        return Client(self.endpoints(*nodes), pin=True, timeout=timeout, bundle=self._bundle)
 
     @contextmanager
     def workload(self) -> Iterator[Workload]:
@@ -193,8 +217,7 @@ class Project:
 
     def send(self, node: str, *op: Any) -> RawResponse:
         """Send an operation that this release's client may not know."""
-        certs = Path(self._certs.name)
-        identity = load_identity(certs / "admin.cert", certs / "admin.key", certs / "trust", None)
+        identity = load_bundle(self._bundle).identity(int(time.time()))
         client = RawClient(self.endpoints(node)[0], identity, WAIT_TIMEOUT_S)
         with closing(client):
             # The trust file may list several server keys. Find the one that this node uses.

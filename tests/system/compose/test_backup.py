@@ -30,7 +30,7 @@ def project(directory: str) -> Iterator[Project]:
         pytest.skip(str(error))
     try:
         assert "Continuous backup: off" in project.make("compose-up")
-        project.fetch_certificates()
+        project.fetch_bundle()
         yield project
     finally:
         project.close()
@@ -78,7 +78,7 @@ def _restore_after_losing_all_volumes(project: Project, identity: Path) -> None:
     project.put_and_back_up("greeting", "survivor")
     project.make("compose-down", "VOLUMES=1")
     project.make("compose-restore", f"IDENTITY={identity}")
-    project.fetch_certificates()
+    project.fetch_bundle()
     assert project.ctl("get", "greeting") == "survivor"
 
 
@@ -93,14 +93,14 @@ def _check_that_failed_restores_change_nothing(project: Project, identity: Path)
 
 
 def _rewind_five_nodes_and_keep_old_data(project: Project, identity: Path) -> None:
-    project.files = ["compose.yaml", "five.yaml"]
+    project.use_overlays("five.yaml")
     project.compose("up", "--detach")
     project.wait_voters(*ALL_NODES)
     timeline, revision = project.put_and_back_up("greeting", "right")
     project.put_and_back_up("greeting", "wrong")
 
     options = (f"IDENTITY={identity}", f"TIMELINE={timeline}", f"TO_REVISION={revision}")
-    with pytest.raises(AssertionError, match="belongs to an overlay"):
+    with pytest.raises(AssertionError, match=r"started with five\.yaml"):
         project.make("compose-restore", *options, "REPLACE=1", "COMPOSE_FILE=compose.yaml")
     project.make("compose-restore", *options, "REPLACE=1")
     project.wait_voters(*ALL_NODES)

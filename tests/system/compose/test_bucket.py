@@ -43,7 +43,7 @@ def project(tmp_path: Path) -> Iterator[Project]:
         pytest.skip(str(error))
     overlay = tmp_path / "network.yaml"
     overlay.write_text(json.dumps({"networks": {"default": {"name": S3, "external": True}}}))
-    project.files.append(str(overlay))
+    project.use_overlays(str(overlay))
     project.configure(DKV_BACKUP_URL="s3://backups/dkv", DKV_BACKUP_NO_ENCRYPTION="true")
     project.configure(AWS_ENDPOINT_URL=f"http://{S3}:8333", **CREDENTIALS)
     with ExitStack() as stack:

@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 from tests.support.external.external_commands import eventually
+from tests.system.compose.guide import read_blocks
 from tests.system.compose.project import INITIAL_MEMBERS, Project
 
 
@@ -18,20 +19,22 @@ def test_the_ca_rotates_under_load_without_a_restart(project: Project) -> None:
         services = (*INITIAL_MEMBERS, "dashboard")
         return [project.inspect(service)["State"]["StartedAt"] for service in services]
 
-    def rotate(step: str) -> None:
-        eventually(partial(project.make, "compose-rotate", f"STEP={step}"), f"{step} is allowed")
+    def rotate(command: str) -> None:
+        eventually(partial(project.shell, command), f"{command} is allowed")
 
+    [block] = read_blocks("Rotate the CA in Compose")
+    start, clients, nodes, finish = block.content.splitlines()
     [old] = list_issuers()
     start_times = list_start_times()
     with project.workload():
-        rotate("start")
-        rotate("clients")
-        # The workload runs on this machine, with a copy of the admin's old files.
+        rotate(start)
+        rotate(clients)
+        # The workload runs on this machine, with the admin's old bundle.
         with pytest.raises(AssertionError, match="admin"):
-            project.make("compose-rotate", "STEP=nodes")
-        project.fetch_certificates()
-        rotate("nodes")
-        rotate("finish")
+            project.shell(nodes)
+        project.fetch_bundle()
+        rotate(nodes)
+        rotate(finish)
         eventually(lambda: old not in list_issuers(), "the old CA is retired")
     assert len(list_issuers()) == 1
     assert list_start_times() == start_times

@@ -144,10 +144,7 @@ def _count_transfer_elections(project: Project, nodes: list[str]) -> int:
 
 def test_cluster_survives_chaos_overlay(project: Project) -> None:
     with project.workload():
-        output = project.compose("-f", "chaos.yaml", "run", "--rm", "-T", "chaos")
-    print("".join(f"    {line}\n" for line in output.splitlines() if " s  " in line), end="")
-    assert "linearizable" in output
-    assert output.endswith("PASSED")
+        project.follow("Run a chaos test")
 
 
 def test_dashboard_is_served(project: Project) -> None:

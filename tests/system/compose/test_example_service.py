@@ -10,17 +10,18 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from tests.support.external.docker import COMPOSE_DIRECTORY, find_base_image, find_compose_command
+from tests.support.external.docker import find_base_image
 from tests.support.external.external_commands import MissingPrerequisiteError, run
 from tests.support.waiting import wait_until
+from tests.system.compose.guide import copy_source, read_blocks
 
 # The first test also builds the images.
 pytestmark = pytest.mark.timeout(900)
 
+EXAMPLE = "examples/fastapi_service"
 PROJECT = "dkv-example-test"
 PORTS = {"web1": 24_101, "web2": 24_102}
 ENVIRONMENT = {
-    "COMPOSE_FILE": "compose.yaml:../examples/fastapi_service/compose.yaml",
     "COMPOSE_PROJECT_NAME": PROJECT,
     "DKV_IMAGE": PROJECT,
     "DKV_BACKUP_URL": "",
@@ -56,14 +57,21 @@ def wait_for(replica: str, path: str, **fields: object) -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def compose() -> Iterator[Compose]:
+def compose(
+    tmp_path_factory: pytest.TempPathFactory, modern_compose: dict[str, str]
+) -> Iterator[Compose]:
     try:
-        environment = os.environ | ENVIRONMENT | {"DKV_BASE_IMAGE": find_base_image()}
-        compose = partial(run, *find_compose_command(), cwd=COMPOSE_DIRECTORY, env=environment)
+        bases = dict.fromkeys(("BASE_IMAGE", "DKV_BASE_IMAGE"), find_base_image())
     except MissingPrerequisiteError as error:
         pytest.skip(str(error))
+    source = tmp_path_factory.mktemp("source")
+    copy_source(source)
+    environment = os.environ | ENVIRONMENT | bases | modern_compose
+    run_in_example = partial(run, cwd=source / EXAMPLE, env=environment, input=b"")
+    compose = partial(run_in_example, "docker", "compose")
+    start = read_blocks("Run two replicas with Docker Compose", f"{EXAMPLE}/README.md")[0]
     try:
-        compose("up", "--detach", "--build")
+        run_in_example("sh", "-ec", start.content)
         for replica in PORTS:
             wait_for(replica, "/health")
         yield compose

@@ -15,7 +15,7 @@ def test_cluster_grows_to_five_nodes_and_is_restored_on_three(
 
 
 def _grow_and_kill_two(project: Project, workload: Workload) -> None:
-    project.files = ["compose.yaml", "five.yaml"]
+    project.use_overlays("five.yaml")
     project.compose("up", "--detach")
     project.wait_ready("n4", "n5")
     project.wait_voters(*ALL_NODES)
@@ -26,7 +26,6 @@ def _grow_and_kill_two(project: Project, workload: Workload) -> None:
 
 
 def _restore_snapshot(project: Project, tmp_path: Path) -> None:
-    """These are the steps of docs/operations/compose.md."""
     backup = tmp_path / "backup.dkv"
     one_off = ("run", "--rm", "-T", "--no-deps")
     project.ctl("put", "restored", "before")
@@ -35,6 +34,6 @@ def _restore_snapshot(project: Project, tmp_path: Path) -> None:
         project.compose(*one_off, "ctl", "snapshot", "save", "-", **streams)
     project.ctl("put", "restored", "after")
     project.compose("down")
-    project.files = ["compose.yaml"]
+    project.use_overlays()
     project.make("compose-restore", f"SNAPSHOT={backup}", "REPLACE=1")
     assert project.ctl("get", "restored") == "before"

@@ -29,6 +29,10 @@ def test_pyproject_version_matches_package() -> None:
     assert PROJECT["version"] == __version__
 
 
+def test_compose_guide_uses_the_image_of_this_version() -> None:
+    assert _find(r"image: dkv:(\S+)", "docs/operations/compose.md") == [__version__]
+
+
 def test_ci_runs_every_supported_python() -> None:
     versions = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
     job = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["test"]

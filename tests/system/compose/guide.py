@@ -1,0 +1,57 @@
+"""Runs the examples of the Compose guides as printed, on a copy of the source directory."""
+
+import re
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+from markdown_it.token import Token
+
+from tests.support.project.markdown import ROOT, parse
+
+GUIDE = "docs/operations/compose.md"
+_SOURCE_FILES = ("Makefile", ".dockerignore", "pyproject.toml", "README.md", "LICENSE")
+_SOURCE_DIRECTORIES = ("actors", "cli", "compose", "dkv", "examples", "requirements", "services")
+# A command, which may continue after a backslash, and the lines that it prints.
+_EXCHANGE = re.compile(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
+
+Shell = Callable[[str], str]
+"""Runs a script, and returns its standard output."""
+
+
+def copy_source(destination: Path) -> None:
+    """Copy all that Compose needs, so that a test can edit compose/.env as a user does."""
+    ignore = shutil.ignore_patterns("__pycache__", ".*_cache", "backups", "secrets.env", "dkv.env")
+    for name in _SOURCE_DIRECTORIES:
+        shutil.copytree(ROOT / name, destination / name, ignore=ignore)
+    for name in _SOURCE_FILES:
+        shutil.copy(ROOT / name, destination)
+
+
+def read_blocks(heading: str, page: str = GUIDE) -> list[Token]:
+    """Return the code blocks between this heading and the next."""
+    tokens = parse(ROOT / page)
+    blocks = []
+    current_heading = ""
+    for index, token in enumerate(tokens):
+        if token.type == "heading_open":
+            current_heading = tokens[index + 1].content
+        elif token.type == "fence" and current_heading == heading:
+            blocks.append(token)
+    assert blocks, f"{page} has no examples under {heading}"
+    return blocks
+
+
+def run_block(block: Token, shell: Shell) -> None:
+    """Run a block's commands, and check any output that it shows. "..." stands for any text."""
+    if block.info == "sh":
+        shell(block.content)
+        return
+    exchanges = _EXCHANGE.findall(block.content)
+    assert exchanges, block.content
+    for command, expected in exchanges:
+        output = shell(command)
+        for line in filter(None, expected.splitlines()):
+            # The tests move the ports.
+            pattern = re.escape(line).replace(r"\.\.\.", ".*").replace("8080", r"\d+")
+            assert re.search(f"^{pattern}$", output, re.MULTILINE), f"{command} printed:\n{output}"
