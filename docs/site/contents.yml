@@ -78,14 +78,14 @@ subtrees:
           - file: docs/reference/lowlevel
       - file: docs/reference/client-behaviour
       - file: docs/reference/guarantees
+      - file: docs/reference/installation
       - file: docs/reference/compose
-      - file: docs/operations/reference
-      - file: docs/operations/installation-reference
-      - file: docs/operations/backup-reference
-      - file: docs/operations/restore-reference
-      - file: docs/reference/dashboard
-      - file: docs/reference/certificates
       - file: docs/reference/helm-chart
+      - file: docs/reference/certificates
+      - file: docs/reference/backup
+      - file: docs/reference/restore
+      - file: docs/reference/dashboard
+      - file: docs/operations/reference
       - file: docs/limits
       - file: docs/protocol
       - file: docs/stability

@@ -133,7 +133,7 @@ def test_stopped_node_can_be_inspected(site: Site) -> None:
     n1 = site.hosts[0]
     n1.run("systemctl stop dkv@n1")
     assert n1.unit_property("Result") == "success"
-    assert "Data directory OK" in site.run(*read_steps("operations/installation-reference.md"))
+    assert "Data directory OK" in site.run(*read_steps("reference/installation.md"))
     n1.run("systemctl start dkv@n1")
     wait_until_healthy(site)
 
