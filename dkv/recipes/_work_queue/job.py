@@ -12,7 +12,17 @@ from functools import wraps
 from typing import Any, Self
 
 from dkv import lowlevel
-from dkv.client import AsyncClient, Code, Compare, Do, LeaseLost, RequestError, Uncertain
+from dkv.client import (
+    AsyncClient,
+    Code,
+    Compare,
+    Do,
+    LeaseLost,
+    Rejected,
+    RequestError,
+    Unavailable,
+    Uncertain,
+)
 from dkv.recipes._base import TRANSIENT_ERRORS, RetryPause, logger, to_text
 from dkv.recipes._work_queue.claim import Claim
 from dkv.recipes._work_queue.retry_policy import check_delay
@@ -279,6 +289,13 @@ class AsyncJob(BaseJob):
             return bool(await self._kv.txn([self.held], then))
         except (Uncertain, asyncio.CancelledError):
             self._may_be_acknowledged = True
+            raise
+        except Unavailable:
+            raise
+        except Rejected:
+            # An earlier request's outcome is known once the claim has ended, whatever this one's.
+            if self._may_be_acknowledged and not await self._kv.txn([self.held]):
+                return False
             raise
 
     async def _read_outcome(self) -> bool | None:

@@ -290,6 +290,33 @@ async def test_ack_after_an_uncertain_one_keeps_its_operations(
     assert (kv.add("q/done", 0), kv.count("q/.")) == (1, 0)
 
 
+@pytest.mark.parametrize("applied", [False, True])
+async def test_uncertain_ack_is_resolved_although_its_operations_are_now_rejected(
+    kv: Client, async_kv: AsyncClient, async_queue: AsyncWorkQueue, applied: bool
+) -> None:
+    await async_queue.put("a")
+    job = await async_queue.claim()
+    txn = async_kv.txn
+
+    async def deny_writes(when: Any = (), then: Any = (), **options: Any) -> Any:
+        if then and when:
+            raise Denied(Code.DENIED, "the permission was withdrawn", "not_applied")
+        return await txn(when, then, **options)
+
+    def withdraw_permission() -> None:
+        async_kv.txn = deny_writes
+
+    time_out_next_txn(async_kv, applied=applied, meanwhile=withdraw_permission)
+    if applied:
+        await job.ack(Do.add("q/done"))
+    else:
+        with pytest.raises(Uncertain):
+            await job.ack(Do.add("q/done"))
+        with pytest.raises(LeaseLost):
+            await job.ack()
+    assert kv.add("q/done", 0) == applied
+
+
 async def test_uncertain_ack_that_deletes_its_queue_is_not_called_lost(
     async_kv: AsyncClient, async_queue: AsyncWorkQueue
 ) -> None:
