@@ -101,7 +101,8 @@ def _open_target(path: Path, replace: bool, mode: int) -> Iterator[IO[bytes]]:
         with _open_stream(path if fd is None else os.dup(fd)) as stream:
             yield stream
     else:
-        target = os.path.realpath(path)
+        # As with O_EXCL, a new file is not created through a link, which anyone may have planted.
+        target = os.path.realpath(path) if replace else str(path.absolute())
         directory, name = os.path.split(target)
         with suppress(PermissionError):  # A drop directory can be written, but not listed.
             remove_abandoned_temp_files(directory, lambda stem: stem == name[:_MAX_STEM_CHARS])

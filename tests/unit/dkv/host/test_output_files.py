@@ -73,6 +73,14 @@ def test_symlink_is_followed_and_preserved(tmp_path: Path) -> None:
     assert _list_names(tmp_path / "disk") == ["a"]
 
 
+@pytest.mark.posix("needs symbolic links")
+def test_new_file_is_not_created_through_a_symlink(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to("victim")
+    with pytest.raises(FileError, match="already exists"):
+        _write(tmp_path / "link", b"new")
+    assert _list_names(tmp_path) == ["link"]
+
+
 @pytest.mark.posix("needs pathconf")
 def test_longest_file_name_can_be_written(tmp_path: Path) -> None:
     """The name of the temporary file must not exceed the limit either."""
