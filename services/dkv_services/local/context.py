@@ -55,7 +55,7 @@ class LocalContext:
         try:
             self._save(context)
             self.options = f"--context {context.name}"
-            if not current_name():
+            if not current_name() or read_if_exists(context_path(current_name())) is None:
                 use_context(context.name)
             if variables:
                 reason = "environment variables select another one"
@@ -103,7 +103,10 @@ class LocalContext:
         if text is None or _is_marked(name, text):
             save_context(context, {_MARK_FIELD: _checksum(context)})
         elif parse_context(name, text) != context:
-            raise Misconfigured(f"the context {name} belongs to another cluster")
+            raise Misconfigured(
+                f"the context {name} has other settings; `dkvctl context delete {name}` frees "
+                "that name for the next start"
+            )
 
 
 def _checksum(context: Context) -> int:

@@ -67,6 +67,14 @@ def test_current_context_is_not_switched() -> None:
     assert (find_context("local"), current_name()) == (SECOND, "production")
 
 
+def test_current_context_without_a_file_is_replaced() -> None:
+    save_context(FIRST._replace(name="gone"))
+    use_context("gone")
+    context_path("gone").unlink()
+    start_and_stop(FIRST)
+    assert current_name() == "local"
+
+
 def test_files_are_named_if_neither_context_nor_bundle_was_written(config: Path) -> None:
     config.write_text("a file where the directory should be")
     with closing(LocalContext(FIRST, None)) as saved:
