@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from dkv._errors import Misconfigured
 
@@ -39,15 +39,21 @@ def is_root() -> bool:
 
 
 def find_owner(path: Path) -> Account:
-    """Return the user who controls a path, which need not exist.
+    """Return the last owner other than root on the way to a path, which need not exist.
 
-    That is the first owner other than root on the way to it, who decides where the rest leads.
+    The way ends at a link that is not root's, because its owner decides where the rest leads.
     """
-    status = next((item for item in _stat_along(path) if item.st_uid != ROOT.uid), None)
-    return _find_account(status.st_uid, status.st_gid) if status else ROOT
+    owner = ROOT
+    for status in _stat_along(path):
+        if status.st_uid != ROOT.uid:
+            owner = find_account(status.st_uid, status.st_gid)
+            if stat.S_ISLNK(status.st_mode):
+                break
+    return owner
 
 
-def _find_account(uid: int, default_gid: int) -> Account:
+def find_account(uid: int, default_gid: int) -> Account:
+    """Return the user with this id. One without a name has the group `default_gid`."""
     if sys.platform != "win32":
         with suppress(KeyError):  # In a container, a user often has no name.
             entry = pwd.getpwuid(uid)
@@ -75,7 +81,7 @@ def acting_as(account: Account) -> Iterator[None]:
     """
     with ExitStack() as undo:
         if sys.platform != "win32" and os.geteuid() != account.uid:
-            previous = _find_account(os.geteuid(), os.getegid())
+            previous = find_account(os.geteuid(), os.getegid())
             _switch_to(account)
             undo.callback(_switch_to, previous)
         yield
@@ -107,6 +113,16 @@ def as_caller(path: Path | None) -> AbstractContextManager[None]:
     if sys.platform != "win32" and is_root() and not (path and _is_suspect(path, os.geteuid())):
         return acting_as(ROOT)
     return nullcontext()
+
+
+def open_as_caller(path: Path) -> IO[bytes]:
+    """Open a file in a directory that another user may control, or raise `OSError`.
+
+    Root refuses a link, because that user could create one after `as_caller` has looked.
+    """
+    extra_flags = os.O_NOFOLLOW if sys.platform != "win32" and is_root() else 0
+    with as_caller(path):
+        return open(path, "rb", opener=lambda name, flags: os.open(name, flags | extra_flags))
 
 
 def _is_suspect(path: Path, uid: int) -> bool:

@@ -3,7 +3,6 @@
 The surviving data directories are never modified.
 """
 
-import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +26,7 @@ from dkv_services.restore.quorum_loss import (
     compute_loss,
 )
 from dkv_services.restore.source import RestoreSource
-from dkv_services.restore.survivors import back_up_directory, compare_directories
+from dkv_services.restore.survivors import back_up_directory, compare_directories, scratch_directory
 
 
 @click.command(cls=PosixCommand)
@@ -94,9 +93,7 @@ def recover(
     if new_directory and options:
         begin_restore(new_directory)
         options.check_member_certificates()
-    # The data volume is made for this much data, and may be encrypted, whereas /tmp may be neither.
-    with tempfile.TemporaryDirectory(prefix="dkv-recover-", dir=new_directory) as temp_directory:
-        scratch = Path(temp_directory)
+    with scratch_directory(new_directory) as scratch:
         strict = bool(new_directory or file)
         source_directory = _choose_directory(directories, source, scratch, strict=strict)
         backup = file or scratch / "backup.dkv"

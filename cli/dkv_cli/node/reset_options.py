@@ -42,9 +42,8 @@ class AccessReset(NamedTuple):
 
     def confirm_and_apply(self, backup: VerifiedBackup) -> VerifiedBackup:
         """Return the backup with its rules reset. Raise `CommandError` if the user declines."""
-        # This loads the client, which would slow down --help. Perhaps only root can read it.
-        with as_caller(None):
-            from dkv_services.admin.access_reset import build_reset_rules, plan_reset
+        # This loads the client, which would slow down --help.
+        from dkv_services.admin.access_reset import build_reset_rules, plan_reset
 
         plan = plan_reset(unpack_access(backup.summary.header.access), self.records)
         confirm_reset(plan, yes=self.yes)
@@ -71,8 +70,10 @@ class ResetOptions(NamedTuple):
         if self.revocations:
             with as_caller(self.revocations):
                 return AccessReset(read_revocation_file(self.revocations), self.yes)
-        if certs and (certs / AUTHORITY_KEY_FILE).exists():
-            return AccessReset(read_revocations(certs), self.yes)
+        if certs:
+            with as_caller(certs):
+                if (certs / AUTHORITY_KEY_FILE).exists():
+                    return AccessReset(read_revocations(certs), self.yes)
         raise Misconfigured(
             "--reset-access needs the CA's records, or revoked keys would work again; pass "
             "--revocations with a copy of the file `revoked` in the CA directory, or with "

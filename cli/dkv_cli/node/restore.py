@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 import click
 
 from dkv._errors import Misconfigured
+from dkv._host.users import as_caller
 from dkv._ids import Address, ClusterSeed, check_name, parse_address, parse_members
 from dkv._security.identity import load_node_certificates
-from dkv._security.trust_file import load_trust
+from dkv._security.trust_file import Trust, load_trust
 from dkv_actors.runtime.process.join_client import PeerCredentials
 from dkv_cli.backup_options import (
     URL,
@@ -144,15 +145,16 @@ class RestoreOptions(NamedTuple):
         if check_name(self.name, "--name") not in initial_members:
             names = ", ".join(initial_members)
             raise Misconfigured(f"--name {self.name} is not listed in --initial-cluster ({names})")
-        authority = load_trust(trust).domain if trust else b""
+        authority = _load_trust(trust).domain if trust else b""
         return ClusterSeed(authority, self.initial_cluster_token, initial_members, restore_id)
 
     def check_member_certificates(self) -> None:
         """Raise `Misconfigured` if the node lacks a certificate that it needs to bootstrap."""
         if self.certs is None:
             return
-        trust = load_trust(self.peer_trusted_ca_file or self.certs / "trust")
-        certificates, _errors = load_node_certificates(self.certs, trust)
+        trust = _load_trust(self.peer_trusted_ca_file or self.certs / "trust")
+        with as_caller(self.certs):
+            certificates, _errors = load_node_certificates(self.certs, trust)
         if self.name not in certificates:
             return  # The node will run with another directory, as it does under Compose.
         known = {*certificates, *(certificate.name for certificate in trust.node_certificates)}
@@ -163,6 +165,11 @@ class RestoreOptions(NamedTuple):
                 f"could not start; copy {files} to {self.certs}, and rerun the command. Every "
                 "member in --initial-cluster needs the .cert files of the others"
             )
+
+
+def _load_trust(path: Path) -> Trust:
+    with as_caller(path):
+        return load_trust(path)
 
 
 class _ProbeOptions(NamedTuple):
@@ -306,8 +313,8 @@ def restore(
     existing, the others with empty data directories. The cluster becomes available once all of them
     have received the data. If URL is -, a snapshot is read from standard input.
 
-    If you run it as root, the data is written as the user who owns the data directory or its
-    parent. That user needs no access to the backup or to its key.
+    If you run it as root, the data is written as the user who owns the data directory, or the
+    nearest one above it that is not root's. That user needs no access to the backup or to its key.
 
     Keys, values, revisions and access rules are restored. Check the members' clocks first:
     new revisions are derived from the cluster's start time, so that fencing tokens keep increasing.

@@ -1,32 +1,64 @@
 """Makes sure that what root restores belongs to the user who runs the node."""
 
+import os
 import shlex
-from contextlib import AbstractContextManager, nullcontext
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from dkv._errors import Misconfigured
-from dkv._host.users import ROOT, acting_as, find_owner, is_root
+from dkv._host.users import ROOT, Account, acting_as, find_account, find_owner, is_root
 
 
-def as_node_user(directory: Path, key_file: Path | None) -> AbstractContextManager[None]:
-    """Return a context in which root acts as the owner of a data directory, or of its parent.
+@contextmanager
+def as_node_user(directory: Path, key_file: Path | None) -> Iterator[None]:
+    """Let root act as the owner of a data directory, or of the nearest directory above it.
 
     Args:
         directory: The data directory, which need not exist.
         key_file: The node's private key, if it has one. Its owner shows who runs the node.
 
     Raises:
-        Misconfigured: The node's user would not own the data.
+        Misconfigured: The node's user would not own the data, or cannot do the work.
     """
     if not is_root():
-        return nullcontext()
+        yield
+        return
     owner = find_owner(directory)
-    key_owner = find_owner(key_file) if key_file and key_file.exists() else ROOT
-    if key_owner.uid not in (ROOT.uid, owner.uid):
-        create = shlex.join(["install", "-d", "-o", key_owner.name, "-m", "700", str(directory)])
+    if key_file and key_file.exists():
+        _check_key_owner(directory, owner, key_file)
+    existing = next(path for path in (directory, *directory.parents) if os.path.lexists(path))
+    with acting_as(owner):
+        if owner != ROOT:
+            _check_access(directory, owner, existing)
+        yield
+
+
+def _check_key_owner(directory: Path, owner: Account, key_file: Path) -> None:
+    status = key_file.stat()
+    if status.st_uid not in (ROOT.uid, owner.uid):
+        name = find_account(status.st_uid, status.st_gid).name
+        create = shlex.join(["install", "-d", "-o", name, "-m", "700", str(directory)])
         remedy = f"run `{create}` first" if owner == ROOT else "run the command as the node's user"
         raise Misconfigured(
             f"cannot restore into {directory}: the data would belong to {owner.name}, but the "
-            f"node's key {key_file} belongs to {key_owner.name}; {remedy}"
+            f"node's key {key_file} belongs to {name}; {remedy}"
         )
-    return acting_as(owner)
+
+
+def _check_access(directory: Path, owner: Account, existing: Path) -> None:
+    """Explain a lack of access now. Later, root would be told that its permission is denied."""
+    problem = f"cannot restore into {directory}: root works there as the user {owner.name}, who"
+    if not os.access(existing, os.W_OK, effective_ids=True):
+        raise Misconfigured(
+            f"{problem} cannot write to {existing}; choose a directory that the node's user owns "
+            "and can reach"
+        )
+    # Some modules are imported only when they are needed, and thus as that user.
+    for module in list(sys.modules.values()):
+        file = getattr(module, "__file__", None)
+        if file and os.path.isabs(file) and not os.access(file, os.R_OK, effective_ids=True):
+            raise Misconfigured(
+                f"{problem} cannot read {file}; use the installation of dkv that the node runs"
+            )

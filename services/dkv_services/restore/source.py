@@ -7,7 +7,7 @@ because a container often has little or no other writable space.
 
 import shutil
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -115,9 +115,7 @@ def open_verified(
         StorageError: The backup cannot be downloaded.
         FatalError: The volume cannot be written.
     """
-    location = parse_url(source.url)
-    path = location if isinstance(location, Path) else None
-    with as_caller(path):
+    with _as_caller_of(source.url):
         is_repository = not is_snapshot(source.url)
     if source.keep_revision and is_repository:
         raise Misconfigured(
@@ -127,14 +125,14 @@ def open_verified(
     if is_repository:
         with _open_temporary_file(directory) as file:
             cache = DownloadCache(file, partial(reporter.progress, "Downloading"))
-            with as_caller(path):  # The second pass reads only the cache.
+            with _as_caller_of(source.url):  # The second pass reads only the cache.
                 store = open_store(source.url)
                 repository = Repository(store, source.identities, cache, reporter.warn)
                 backup = _verify_point(repository, source, reporter)
             yield backup
         return
     with ExitStack() as exit_stack:
-        with as_caller(path):
+        with _as_caller_of(source.url):
             stream = exit_stack.enter_context(
                 open_snapshot(source.url, source.identities, reporter.warn)
             )
@@ -153,9 +151,15 @@ def open_verified(
         reporter.progress("Verifying", 0, None)
         backup = _verify_snapshot(stream, source.url, source.skip_hash_check)
         if check := source.timeline_check:
-            later_revision = check.run(backup.summary.header.revision, {})
+            with _as_caller_of(check.backup_url):
+                later_revision = check.run(backup.summary.header.revision, {})
             backup = backup._replace(summary=backup.summary._replace(later_revision=later_revision))
         yield _mark_final(backup) if source.keep_revision else backup
+
+
+def _as_caller_of(url: str | None) -> AbstractContextManager[None]:
+    location = parse_url(url) if url else None
+    return as_caller(location if isinstance(location, Path) else None)
 
 
 def _mark_final(backup: VerifiedBackup) -> VerifiedBackup:

@@ -4,9 +4,12 @@ These functions replay temporary copies, so the originals stay unmodified. They 
 the directory `scratch`.
 """
 
+import shutil
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from dkv._errors import ExitCode, FatalError
@@ -23,6 +26,8 @@ from dkv_services.restore.quorum_loss import (
 # A directory with such a problem may be intact and hold the newest data, so it must not be skipped.
 _CURABLE_EXIT_CODES = (ExitCode.LOCKED, ExitCode.WRONG_DIRECTORY, ExitCode.DISK_UNWRITABLE)
 
+_SCRATCH_PREFIX = "dkv-recover-"
+
 
 class Comparison(NamedTuple):
     """The result of `compare_directories`.
@@ -36,6 +41,19 @@ class Comparison(NamedTuple):
     intact: dict[Path, Survivor]
     unusable: dict[Path, FatalError]
     best: Path | None
+
+
+@contextmanager
+def scratch_directory(new_directory: Path | None) -> Iterator[Path]:
+    """Yield a temporary directory for the copies, in the new data directory or else in TMPDIR.
+
+    The data volume is made for this much data, and may be encrypted, whereas /tmp may be neither.
+    What a killed recovery has left there is deleted first.
+    """
+    for leftover in new_directory.glob(f"{_SCRATCH_PREFIX}*") if new_directory else ():
+        shutil.rmtree(leftover)
+    with TemporaryDirectory(prefix=_SCRATCH_PREFIX, dir=new_directory) as directory:
+        yield Path(directory)
 
 
 def compare_directories(directories: Iterable[Path], scratch: Path) -> Comparison:

@@ -13,7 +13,7 @@ from typing import Any
 
 from dkv._errors import ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
-from dkv._host.users import as_caller
+from dkv._host.users import as_caller, open_as_caller
 from dkv_actors.core.kv.access import access_summary
 from dkv_actors.core.kv.incarnation import Incarnation
 from dkv_actors.core.kv.records import ACCESS_RECORD, NONCE_RECORD, Records
@@ -49,11 +49,7 @@ def copy_data_directory(directory: Path, scratch: Path | None = None) -> Iterato
             temp_directory = tempfile.TemporaryDirectory(prefix="dkv-inspect-", dir=scratch)
             copy = Path(exit_stack.enter_context(temp_directory))
             for file in files:
-                with (
-                    (copy / file.name).open("wb") as target,
-                    as_caller(file),
-                    file.open("rb") as source,
-                ):
+                with open_as_caller(file) as source, (copy / file.name).open("wb") as target:
                     shutil.copyfileobj(source, target)
         except OSError as error:
             raise FatalError(

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -28,6 +29,7 @@ pytestmark = [pytest.mark.ci, linux_only("setpriv")]
 USER = 54321
 AS_USER = ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups")
 DKV = (sys.executable, "-m", "dkv_cli.node.main")
+DKVCTL = (sys.executable, "-m", "dkv_cli.ctl.main")
 CLUSTER = ("--name=n1", "--initial-cluster=n1=a,n2=b", "--insecure")
 RESTORE = (*DKV, "restore", *CLUSTER, "--data-dir=lib/n1")
 RECOVER = (*DKV, "recover", *CLUSTER, "--new-data-dir=lib/n1")
@@ -59,7 +61,6 @@ def _host(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         history.append_segment()
         os.link(f"home/repository/{history.first_base.name}", "home/backup.dkv.age")
         Path("home/backup.dkv").write_bytes(BACKUP)
-        Path("home/revoked").touch()
         create_directory(Path("home/survivor"), LONG_LOG)
         yield
 
@@ -97,13 +98,16 @@ def test_failed_restore_leaves_a_mark_that_the_user_owns() -> None:
     assert Path("lib/n1/unfinished").stat().st_uid == USER
 
 
-@pytest.mark.parametrize(("link", "target"), [("n1", "home"), ("n1/lock", "home/backup.dkv")])
-def test_link_cannot_make_root_write(link: str, target: str) -> None:
+@pytest.mark.parametrize(
+    ("link", "target", "error"),
+    [("n1", "home", "cannot write to lib/n1"), ("n1/lock", "home/backup.dkv", "Permission denied")],
+)
+def test_link_cannot_make_root_write(link: str, target: str, error: str) -> None:
     Path("lib", link).parent.mkdir(exist_ok=True)
     give_to_user("lib")
     Path("lib", link).symlink_to(Path(target).absolute())
     files = set(Path("home").iterdir())
-    assert "Permission denied" in run(*RESTORE, "home/backup.dkv").stdout
+    assert error in run(*RESTORE, "home/backup.dkv").stdout
     assert set(Path("home").iterdir()) == files
     assert Path("home/backup.dkv").read_bytes() == BACKUP
 
@@ -131,7 +135,7 @@ def test_link_behind_a_link_of_root_cannot_make_root_write() -> None:
     Path("lib/n1").symlink_to("../home")
     result = run(*DKV, "restore", *CLUSTER, "--data-dir=data", "home/backup.dkv")
     assert not Path("home/lock").exists()
-    assert result.returncode == ExitCode.DISK_UNWRITABLE, result.stdout
+    assert "cannot write to data" in result.stdout
 
 
 def test_link_cannot_make_root_read_the_trust_file() -> None:
@@ -140,15 +144,52 @@ def test_link_cannot_make_root_read_the_trust_file() -> None:
     assert "Permission denied" in run(*DKV, "recover", "home/survivor", *options).stdout
 
 
-def test_user_need_not_be_able_to_read_the_code() -> None:
+def test_root_follows_no_link_among_a_survivors_files() -> None:
+    """Whose link it is cannot be checked, because the user may replace it before it is opened."""
+    Path("home/survivor/state.9.db").symlink_to(Path("home/key").absolute())
+    assert "symbolic links" in run(*RECOVER, "home/survivor").stdout
+
+
+def test_rerun_deletes_the_copies_of_a_killed_recovery() -> None:
+    Path("lib/n1/dkv-recover-killed").mkdir(parents=True)
+    give_to_user("lib")
+    assert_user_can_start_node(run(*RECOVER, "home/survivor"))
+    assert not list(Path("lib/n1").glob("dkv-recover-*"))
+
+
+def test_code_that_the_user_cannot_read_is_reported_first() -> None:
     Path("home/services").symlink_to(ROOT / "services")
     private_code = ("env", f"PYTHONPATH={Path('home/services').absolute()}")
-    reset = ("--reset-access", "--revocations=home/revoked", "--yes")
-    assert_user_can_start_node(run(*private_code, *RESTORE, "home/backup.dkv", *reset))
+    result = run(*private_code, *RESTORE, "home/backup.dkv")
+    assert f"as the user {USER}, who cannot read " in result.stdout
+    assert not Path("lib/n1").exists()
+
+
+def test_directory_that_the_user_cannot_reach_is_reported_first() -> None:
+    Path("home/volume").mkdir()
+    give_to_user("home/volume")
+    result = run(*DKV, "restore", *CLUSTER, "--data-dir=home/volume/n1", "home/backup.dkv")
+    assert f"as the user {USER}, who cannot write to home/volume" in result.stdout
+
+
+def test_nearest_owner_gets_the_data() -> None:
+    os.chown(".", USER + 1, USER + 1)  # Like a container's volume in someone's home directory.
+    assert_user_can_start_node(run(*RESTORE, "home/backup.dkv"))
+
+
+def test_user_needs_no_access_to_the_ca_or_the_backup_url() -> None:
+    assert run(*DKVCTL, "certs", "cluster", "n1", "--dir=home/certs").returncode == 0
+    options = ("--name=n1", "--initial-cluster=n1=a", "--certs=home/certs", "--data-dir=lib/n1")
+    unattended = ("--if-empty", f"--until={datetime.now(UTC) + timedelta(hours=1):%FT%TZ}")
+    Path("home/empty").mkdir()
+    more = ("--reset-access", "--yes", "--backup-url=home/empty")
+    assert_user_can_start_node(
+        run(*DKV, "restore", "home/backup.dkv", *options, *unattended, *more)
+    )
 
 
 def test_root_does_not_keep_the_data_of_a_node_whose_key_is_the_users() -> None:
-    assert run(sys.executable, "-m", "dkv_cli.ctl.main", "certs", "cluster", "n1").returncode == 0
+    assert run(*DKVCTL, "certs", "cluster", "n1").returncode == 0
     give_to_user("certs")
     options = ("--name=n1", "--initial-cluster=n1=a", "--certs=certs", "--data-dir=new/n1")
     refusal = run(*DKV, "restore", "home/backup.dkv", *options)
