@@ -94,7 +94,6 @@ class Project:
         """Run commands of the guide, with this project's names and ports."""
         replacements = {
             "docker compose": " ".join(self._compose),
-            "make compose-": "make --directory .. compose-",
             "dkv_n": f"{self.name}_n",
             "localhost:2379": f"localhost:{_FIRST_ETCD_PORT}",
             "127.0.0.1:3001,127.0.0.1:3002,127.0.0.1:3003": ",".join(self.endpoints()),

@@ -656,5 +656,5 @@ def raise_divergence(reason: str) -> NoReturn:
     raise FatalError(
         ExitCode.DIVERGED,
         f"this node's Raft log has diverged from the leader's: {reason}. Keep the data directory "
-        "for inspection, and see docs/operations/restore.md",
+        "for inspection, and see docs/operations/runbooks.md#dkvreplicasdiverged",
     )
