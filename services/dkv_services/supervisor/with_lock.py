@@ -58,21 +58,18 @@ class LockRunner:
 
     Args:
         request: The lock and the command.
-        on_waiting: Called once with a message if the lock has not been acquired after a second.
         on_acquired: Called with the fencing token.
-        log: Receives warnings.
+        log: Receives warnings, and one message if the lock has not been acquired after a second.
     """
 
     def __init__(
         self,
         request: LockRequest,
         *,
-        on_waiting: Callable[[str], None],
         on_acquired: Callable[[int], None],
         log: Callable[[str], None],
     ) -> None:
         self._request = request
-        self._on_waiting = on_waiting
         self._on_acquired = on_acquired
         self._log = log
         self._command: GuardedCommand | None = None
@@ -149,7 +146,7 @@ class LockRunner:
 
     async def _report_long_wait(self, lock: AsyncElection) -> None:
         await asyncio.sleep(_LONG_WAIT_S)
-        self._on_waiting(f"waiting for {self._request.description}{await _describe_holder(lock)}")
+        self._log(f"waiting for {self._request.description}{await _describe_holder(lock)}")
 
     def _handle_signal(self, signum: int) -> None:
         if self._command is not None:

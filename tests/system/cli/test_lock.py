@@ -62,6 +62,16 @@ def test_command_waits_for_the_lock_and_inherits_token_stdin_and_descriptors(
     assert [*kv.leases()] == []
 
 
+def test_standby_says_why_it_waits_without_a_terminal(start: Start, kv: Client) -> None:
+    with kv.election("job", ttl=600).lead("first"):
+        standby = start("elect job", "echo ran")
+        assert standby.process.stderr
+        assert select.select([standby.process.stderr], [], [], WAIT_TIMEOUT_S)[0]
+        output = standby.finish(Exit.INTERRUPTED, SIGINT)
+    assert "waiting for" in output
+    assert '"first"' in output
+
+
 def test_signal_interrupts_a_waiter_and_a_holder_without_a_command(
     start: Start, kv: Client
 ) -> None:

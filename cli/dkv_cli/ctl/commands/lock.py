@@ -4,7 +4,6 @@ import asyncio
 import os
 import shutil
 import socket
-import sys
 from itertools import islice
 from typing import Any
 
@@ -155,10 +154,6 @@ def _hold(
         )
     request = LockRequest(kind, name, value, command, ttl_s=ttl, timeout_s=timeout, grace_s=grace)
 
-    def print_waiting(message: str) -> None:
-        if sys.stderr.isatty():
-            print_note(message)
-
     def print_token(token: int) -> None:
         if command:  # Standard output belongs to the command.
             return
@@ -166,7 +161,7 @@ def _hold(
         message = str(token) if is_raw else f"{escape(name)}  {kind} held, token {token}"
         print_result(global_options.output_format, {"name": name, "token": token}, message)
 
-    runner = LockRunner(request, on_waiting=print_waiting, on_acquired=print_token, log=print_note)
+    runner = LockRunner(request, on_acquired=print_token, log=print_note)
     with logging_to_stderr("dkv.client"):
         raise click.exceptions.Exit(asyncio.run(runner.run(global_options.client_options())))
 
