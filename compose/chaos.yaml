@@ -5,6 +5,7 @@
 services:
   chaos:
     image: ${DKV_IMAGE}
+    pull_policy: never
     init: true
     read_only: true
     tmpfs: [/tmp]

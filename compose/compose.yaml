@@ -70,6 +70,7 @@ services:
 
   dashboard: # To print the login link: docker compose exec dashboard cat /tmp/link
     image: ${DKV_IMAGE}
+    pull_policy: never
     init: true
     read_only: true
     tmpfs: [/tmp]
@@ -105,6 +106,7 @@ services:
 
   backup: # The backup agent, idle unless DKV_BACKUP_URL is set. Also: docker compose run --rm backup list
     image: ${DKV_IMAGE}
+    pull_policy: never
     init: true
     read_only: true
     tmpfs: [/tmp]
@@ -162,6 +164,7 @@ services:
 
   ctl: # Runs dkvctl as the admin: docker compose run --rm ctl COMMAND
     image: ${DKV_IMAGE}
+    pull_policy: never
     profiles: [tools]
     init: true
     read_only: true

@@ -15,6 +15,7 @@ services:
 
   invite: # Adds n4 and n5 to the cluster if they are not members yet, then exits.
     image: ${DKV_IMAGE}
+    pull_policy: never
     init: true
     read_only: true
     cap_drop: [ALL]

@@ -2,6 +2,7 @@
 services:
   node:
     image: ${DKV_IMAGE}
+    pull_policy: never
     init: true
     read_only: true
     tmpfs: [/tmp]
@@ -41,6 +42,7 @@ services:
 
   setup: # Base for one-off admin commands that run on every `docker compose up`.
     image: ${DKV_IMAGE}
+    pull_policy: never
     init: true
     read_only: true
     cap_drop: [ALL]
