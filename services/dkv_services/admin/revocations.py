@@ -13,7 +13,7 @@ from dkv._host.clock import now_ms
 from dkv._security.certificate import Certificate
 from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv._security.trust_file import load_trust
-from dkv.client import Client, Code, RequestError, User
+from dkv.client import Client, Code, Denied, RequestError, User
 from dkv.client._config.caller_identity import CallerIdentity, read_signed_certificate
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from dkv_services.certs.authority import AUTHORITY_DAYS, DAY_S
@@ -231,7 +231,9 @@ def _send_all(kv: Client, records: list[RevocationRecord], caller: Certificate) 
     except RequestError as error:
         if error.code is Code.TOO_LARGE:
             raise RevocationFailedError(_LIST_FULL_MESSAGE, error) from error
-        hint = "The certificates may not have been revoked; rerun this command."
+        hint = "The certificates may not have been revoked; rerun this command"
+        is_denied = isinstance(error, Denied)
+        hint += " as another admin, or see docs/stolen-keys.md." if is_denied else "."
         raise RevocationFailedError(join_sentences(str(error), hint), error) from error
 
 

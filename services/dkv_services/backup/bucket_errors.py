@@ -68,7 +68,9 @@ _ADVICE_BY_REASON = {
 _ADVICE_BY_CLASS = {
     StorageFullError: "raise the quota or keep fewer backups",
     StorageUnreachableError: "check the server and the connection to it",
-    StorageDeniedError: "check the credentials' permissions (docs/reference/backup.md#bucket-permissions)",
+    StorageDeniedError: (
+        "check the credentials' permissions (docs/reference/backup.md#bucket-permissions)"
+    ),
 }
 
 

@@ -73,7 +73,7 @@ def assert_locked_out(site: Site, intruder: subprocess.Popen[bytes]) -> None:
     assert intruder.wait(RETRY_TIMEOUT_S) == 0
     run = site.workstation.run
     assert list_names(site, "users") == {"web"}
-    assert list_names(site, "revoked") == {"anna", run("echo $RESCUE").strip()}
+    assert list_names(site, "revoked") == {"anna", *run("cat rescuers.txt").split()}
     assert "10.0.0.66" not in run("dkvctl member list")
     assert run("dkvctl get secret") == "kept"
     run("scp web.dkvkey root@outsider:/root")
@@ -96,6 +96,7 @@ def restore(site: Site, source: str, options: Block) -> None:
 
 def test_firewall_locks_out_active_intruder(site: Site, intruder: subprocess.Popen[bytes]) -> None:
     block, unblock = STOLEN_KEYS["Block an active intruder"]
+    site.run(block._replace(text=block.text.replace("10.0.0.100", "10.0.0.99")))  # A typo.
     site.run(block, BECOME_ADMIN, REVOKE, RESET, CHECK_MEMBERS, GIVE_BACK, unblock)
     assert_locked_out(site, intruder)
 

@@ -166,8 +166,10 @@ def assert_prints_example(output: str, start: str) -> None:
     """Compare the output with the guide's example that begins with `start`, apart from numbers."""
     tokens = parse(ROOT / "docs/operations/restore.md")
     (example,) = (t.content for t in tokens if t.info == "text" and t.content.startswith(start))
-    number = r"\b[0-9a-f]{32}\b|\b\d[\d.,:TZ-]*( (key|snapshot|segment)s?| \w?i?B)?"
-    assert re.sub(number, "N", example).strip() in re.sub(number, "N", output)
+    nouns = "key|snapshot|segment|user|role|revocation"
+    number = rf"\b[0-9a-f]{{32}}\b|\b\d[\d.,:TZ-]*( ({nouns})s?| \w?i?B)?"
+    for part in re.sub(number, "N", example).strip().split("..."):
+        assert part.strip() in re.sub(number, "N", output)
 
 
 def test_restore_from_each_kind_of_source(site: Site) -> None:

@@ -31,7 +31,7 @@ MODULE = re.compile(r"(?:python -m|from) ((?:dkv\w*|tests)(?:\.[a-z_0-9]+)+)")
 # A line of the directory tree in ARCHITECTURE.md: its indentation and its file names.
 TREE_LINE = re.compile(r"^( *)(\S+(?: \S+)*)", re.MULTILINE)
 # The reader creates these while following the installation and Compose guides.
-EXTERNAL_PATHS = ("dkv/dkv", "dkv/backup.identity", "compose/backup.dkv", "compose/secrets.env")
+EXTERNAL_PATHS = ("dkv/dkv", "dkv/backup.identity", "compose/backup.", "compose/secrets.env")
 
 
 class Problem(NamedTuple):
