@@ -176,8 +176,9 @@ def _parse_value(field: FieldDescriptor, value: Any, depth: int) -> Any:
         return _parse_fields(field.message_type, value, depth + 1)
     if field.type == FieldDescriptor.TYPE_BYTES:
         with suppress(AttributeError, ValueError):
-            text = value.replace("\n", "").replace("\r", "")
-            return b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
+            # Both alphabets are valid, whereas Python's `altchars` is going to exclude + and /.
+            text = value.replace("\n", "").replace("\r", "").replace("-", "+").replace("_", "/")
+            return b64decode(text + "=" * (-len(text) % 4), validate=True)
         expected = "a base64-encoded string"
     elif field.type == FieldDescriptor.TYPE_STRING:
         if isinstance(value, str):
