@@ -313,8 +313,8 @@ def restore(
     existing, the others with empty data directories. The cluster becomes available once all of them
     have received the data. If URL is -, a snapshot is read from standard input.
 
-    If you run it as root, the data is written as the user who owns the data directory, or the
-    nearest one above it that is not root's. That user needs no access to the backup or to its key.
+    If you run it as root, the data is written as the user who owns the data directory, or its
+    nearest parent that is not root's. That user needs no access to the backup or to its key.
 
     Keys, values, revisions and access rules are restored. Check the members' clocks first:
     new revisions are derived from the cluster's start time, so that fencing tokens keep increasing.
