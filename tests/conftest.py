@@ -85,6 +85,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = selected
 
 
+def pytest_collection_finish() -> None:
+    gc.freeze()  # Otherwise each full collection would visit all modules and tests.
+
+
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """Explain a run without tests, and fail a nightly part that has skipped all of its tests."""
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")

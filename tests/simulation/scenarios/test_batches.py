@@ -54,6 +54,7 @@ def test_large_burst_is_split_into_entries_that_fit_in_frames() -> None:
     assert len({node.state.state_hash for node in world.nodes.values()}) == 1
 
 
+@pytest.mark.ci
 def test_large_value_gets_its_own_entry() -> None:
     world = World(seed=2)
     leader = world.serve()

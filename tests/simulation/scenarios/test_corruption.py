@@ -115,6 +115,7 @@ def test_node_exits_on_full_disk_and_can_restart_with_space() -> None:
     assert world.get(victim, b"more").item
 
 
+@pytest.mark.ci
 def test_full_rollback_is_detected_from_leaders_first_message() -> None:
     world, victim, other = start_with_data(9)
     image = world.nodes[victim].disk.copy()

@@ -136,6 +136,7 @@ def test_batch_duration() -> None:
     followers_apply_steady_writes_in_batches(1)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("op", ["put", "get"])
 def test_follower_with_clients_is_not_delayed(op: str) -> None:
     world, leader, follower, _other = start_idle_cluster(12)

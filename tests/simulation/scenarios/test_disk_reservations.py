@@ -79,6 +79,7 @@ def test_renewal_is_not_rejected_with_concurrent_delete(delete: RawOp) -> None:
     assert [outcome.code for outcome in outcomes] == ["disk_low", "ok"]
 
 
+@pytest.mark.ci
 def test_follower_with_less_space_than_leader_waits_for_space() -> None:
     world, leader = filled_world()
     name = pick_follower(world)

@@ -77,6 +77,7 @@ def test_level_stays_until_last_old_node_is_replaced(seed: int) -> None:
         assert [line.reason for line in world.nodes[name].log_lines].count("feature_level") == 1
 
 
+@pytest.mark.ci
 def test_unreachable_member_blocks_level_increase_despite_earlier_report() -> None:
     world = create_world(5, n1=NEXT, n2=NEXT, n3=NEXT, n4=NEXT, n5=CURRENT_RELEASE)
     leader = world.serve()

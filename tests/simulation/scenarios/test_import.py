@@ -184,6 +184,7 @@ def test_value_above_the_limit_of_a_member_is_skipped() -> None:
         assert app.run(read_all(app.kv)) == dict(items)
 
 
+@pytest.mark.ci
 def test_largest_keys_and_values_are_compared_without_being_fetched(app: ClientProcess) -> None:
     large = make_items(3, bytes(DEFAULT_VALUE_BYTES), MAX_KEY_BYTES - len("app/"))
     assert app.run(run_import(app.kv, large)).written_count == 3

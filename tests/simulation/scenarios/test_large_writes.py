@@ -73,6 +73,7 @@ def test_unfinished_request_continues_on_another_node() -> None:
     assert [outcome.result for outcome in world.call_many(follower, *ops, **header)] == [130] * 3
 
 
+@pytest.mark.ci
 def test_slow_cache_publishes_while_writers_are_ahead() -> None:
     world = World(1, names=("n1",))
     world.serve()

@@ -55,6 +55,7 @@ def test_cluster_id_is_empty_until_bootstrap() -> None:
     assert ClusterInfo.from_wire(world.call("n1", "members").result).cluster_id
 
 
+@pytest.mark.ci
 def test_new_member_gets_cluster_id_from_snapshot() -> None:
     world = create_world(1, CURRENT_RELEASE)
     node = world.nodes["n1"]

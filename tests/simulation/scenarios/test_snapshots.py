@@ -312,6 +312,7 @@ def transfer_restarts_if_it_holds_back_too_much(seed: int, writes: int = 300) ->
     assert reasons == (["snapshot_expired"] if writes > 150 else [])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("writes", [50, 300])
 def test_transfer_restarts_only_if_it_holds_back_too_much(writes: int) -> None:
     transfer_restarts_if_it_holds_back_too_much(1, writes)
@@ -544,6 +545,7 @@ def test_former_leader_does_not_wait_for_its_transfers() -> None:
     former_leader_purges_at_once(1)
 
 
+@pytest.mark.ci
 def test_leader_waits_for_a_dead_receiver_as_long_as_the_final_checks_allow() -> None:
     world = World(1, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader, _lagging = abandon_transfer_and_compact(world)

@@ -13,6 +13,7 @@ from dkv_services.formatting.text import escape
 BYTE_STRINGS = st.one_of(st.binary(), st.text().map(str.encode))
 
 
+@pytest.mark.ci
 @given(BYTE_STRINGS)
 def test_escaped_values_are_printable(value: bytes) -> None:
     assert escape(value).isprintable()

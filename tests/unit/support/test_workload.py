@@ -43,6 +43,7 @@ class _RetryingRecorder(Recorder):
         return super().put(key, value, expected)
 
 
+@pytest.mark.ci
 def test_correct_store_passes(kv: Client) -> None:
     with Workload(
         [Recorder(kv, 1), Recorder(kv, 2)],

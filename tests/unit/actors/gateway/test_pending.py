@@ -101,6 +101,7 @@ def test_join_costs_more_than_other_expensive_requests() -> None:
     assert 0 < 1_000 - harness.codes().count("busy") < MAX_EXPENSIVE_REQUESTS_PER_CONNECTION
 
 
+@pytest.mark.ci
 def test_cheap_requests_are_served_on_full_connection() -> None:
     harness = create_secure_gateway()
     for _ in range(MAX_REQUESTS_PER_CONNECTION):

@@ -314,6 +314,7 @@ def prepare_apply(replica: Replica, *ops: RawOp) -> tuple[StateMachine, Apply]:
     return StateMachine(state, MemoryStores(replica.disk), "n1", 1, Counters()), Apply((entry,))
 
 
+@pytest.mark.ci
 def test_turn_scans_full_session_table_only_few_times() -> None:
     replica, _store = create_replica(0, b"")
     # Open as many sessions as one user may have.

@@ -64,6 +64,7 @@ def test_async_listener_may_use_the_client_until_it_is_removed() -> None:
     assert kv.connection_state is ConnectionState.CLOSED
 
 
+@pytest.mark.ci
 def test_log_handler_may_use_the_client(monkeypatch: pytest.MonkeyPatch) -> None:
     class StoringHandler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:

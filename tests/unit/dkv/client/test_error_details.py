@@ -78,6 +78,7 @@ def test_denied_recipe_suggests_a_sufficient_grant(
     assert acquire(web)
 
 
+@pytest.mark.ci
 def test_timeout_names_the_duration_and_the_node(store: MemoryCluster) -> None:
     kv = store.client(timeout=0.25)
     store.disconnect(kv)

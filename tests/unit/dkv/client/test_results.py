@@ -152,6 +152,7 @@ def test_lock_has_no_truth_value(cluster: MemoryCluster, kv: Client) -> None:
             bool(client.lock("l"))
 
 
+@pytest.mark.ci
 def test_lost_is_true_only_after_a_loss(cluster: MemoryCluster, kv: Client) -> None:
     async def hold_and_close(kv: AsyncClient) -> list[bool]:
         async with kv:

@@ -106,6 +106,7 @@ def test_invalid_campaign_stops_the_task() -> None:
         LeaderTask(cluster.client(), "job", print, value=bytes(DEFAULT_VALUE_BYTES + 1)).run()
 
 
+@pytest.mark.ci
 def test_thread_is_signalled_on_loss_and_on_close() -> None:
     runs: Queue[Leadership] = Queue()
     was_leader_when_stopped = []
@@ -141,6 +142,7 @@ def test_function_may_close_its_task_or_client(target: str) -> None:
         assert stopped.wait(WAIT_TIMEOUT_S)
 
 
+@pytest.mark.ci
 @with_memory_cluster
 async def test_cancelled_function_may_close_its_task(kv: AsyncClient) -> None:
     async def run_once(_leadership: object) -> None:

@@ -146,6 +146,7 @@ async def test_release_by_another_task_while_a_block_ends_is_no_loss(
     assert not permit.lost.is_set()
 
 
+@pytest.mark.ci
 @with_memory_cluster
 async def test_waiter_rejoins_after_losing_its_lease(kv: AsyncClient) -> None:
     async with AsyncSemaphore(kv, "app/a", 1):

@@ -233,6 +233,7 @@ async def test_uncertain_claim_is_undone(
     assert await async_queue.claim(WAIT_TIMEOUT_S)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("applied", "events", "error"),
     [

@@ -80,6 +80,7 @@ def test_any_bit_flip_in_signed_data_is_rejected() -> None:
         assert_rejected(decode_certificate, blob, TRUST.authority_keys, "test")
 
 
+@pytest.mark.ci
 def test_bit_flip_in_pem_text_is_rejected_or_harmless() -> None:
     accepted_count = 0
     for text in one_bit_flips(CERTIFICATE.text):
@@ -315,6 +316,7 @@ def trust_text(authority_blob: bytes) -> bytes:
     return TRUST._replace(authorities=(TRUST.authorities[0]._replace(blob=authority_blob),)).text
 
 
+@pytest.mark.ci
 def test_any_bit_flip_in_ca_block_is_rejected() -> None:
     for blob in one_bit_flips(TRUST.authorities[0].blob):
         text = trust_text(blob)

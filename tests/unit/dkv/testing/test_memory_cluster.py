@@ -54,6 +54,7 @@ def test_only_a_disconnected_holder_loses_its_lock(memory: MemoryCluster) -> Non
     assert lost_locks.empty()
 
 
+@pytest.mark.ci
 def test_holder_notices_that_its_key_was_deleted(memory: MemoryCluster) -> None:
     async def main() -> None:
         async with memory.async_client() as kv:
@@ -71,6 +72,7 @@ def test_holder_notices_that_its_key_was_deleted(memory: MemoryCluster) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.ci
 def test_write_with_lost_responses_is_applied_once(memory: MemoryCluster) -> None:
     kv = memory.client()
     memory.lose_responses(2)

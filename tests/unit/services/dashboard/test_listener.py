@@ -68,6 +68,7 @@ def test_only_unauthenticated_connections_time_out() -> None:
     run_with_dashboard(test)
 
 
+@pytest.mark.ci
 def test_oldest_unauthenticated_connections_are_evicted() -> None:
     async def test(dashboard: Dashboard) -> None:
         stream = await open_stream(dashboard)

@@ -140,6 +140,7 @@ def test_permission_that_cannot_be_listed_does_not_hide_the_others(cluster: Memo
     asyncio.run(test())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("permissions", [{}, {"name": "web", "read": ["a/", "b"]}])
 def test_tree_follows_puts_and_deletes(cluster: MemoryCluster, permissions: dict[str, Any]) -> None:
     async def wait_for_rows(tree: Tree, *expected: bytes) -> None:

@@ -79,6 +79,7 @@ async def test_snapshot_file_is_closed_despite_cancellation(port: PortFixture) -
     assert await asyncio.to_thread(lambda: file.closed)
 
 
+@pytest.mark.ci
 @with_port
 async def test_snapshot_waits_for_another_unless_its_client_is_slow(port: PortFixture) -> None:
     first = port.new_call()

@@ -93,6 +93,7 @@ def random_call(random: Random, protocol: str, write_share: float) -> PacedCall:
     return call
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(ci=10, nightly=300))
 def test_any_mix_of_clients_is_served_within_the_limit(seed: int) -> None:
     random = Random(seed)

@@ -425,6 +425,7 @@ async def test_events_do_not_wait_for_memory_that_idle_streams_hold(port: WatchF
     idle.close()
 
 
+@pytest.mark.ci
 @with_watch_port
 async def test_events_evict_a_client_once_it_is_slow(port: WatchFixture) -> None:
     memory = port.budgets.memory

@@ -194,6 +194,7 @@ def test_scan_can_resume_after_any_version(tmp_path: Path, committed: bool) -> N
         ] == [version_ids[start]]
 
 
+@pytest.mark.ci
 def test_parts_form_valid_backup_file() -> None:
     replica = Replica()
     parts = []
