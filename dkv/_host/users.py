@@ -120,7 +120,9 @@ def open_as_caller(path: Path) -> IO[bytes]:
 
     Root refuses a link, because that user could create one after `as_caller` has looked.
     """
-    extra_flags = os.O_NOFOLLOW if sys.platform != "win32" and is_root() else 0
+    extra_flags = 0
+    if sys.platform != "win32" and is_root():
+        extra_flags = os.O_NOFOLLOW
     with as_caller(path):
         return open(path, "rb", opener=lambda name, flags: os.open(name, flags | extra_flags))
 
