@@ -29,12 +29,13 @@ def patroni(project: Project) -> Iterator[None]:
 @pytest.mark.usefixtures("patroni")
 def test_patroni_promotes_a_replica(project: Project) -> None:
     def find_leader(servers: set[str]) -> str | None:
-        """Return the leader, if it is among `servers` and the others replicate from it."""
+        """Return the leader, if the other `servers` replicate from it, and one may succeed it."""
         output = project.compose("exec", "-T", min(servers), "patronictl", "list", "--format=json")
         members = json.loads(output)
         leader = next((m["Member"] for m in members if m["Role"] == "Leader"), None)
         replicas = {m["Member"] for m in members if m["State"] == "streaming"}
-        return leader if {leader, *replicas} == servers else None
+        has_successor = any(m["Role"] == "Sync Standby" for m in members)
+        return leader if {leader, *replicas} == servers and has_successor else None
 
     leader = eventually(lambda: find_leader(set(SERVERS)), "Patroni has a leader and two replicas")
     project.compose("kill", leader)
