@@ -13,15 +13,9 @@ from tests.support.seeds import seeds
 pytestmark = pytest.mark.parametrize("workload", WORKLOADS)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(1))
-@pytest.mark.parametrize(
-    "fault",
-    [
-        kill_clients,
-        pytest.param(kill_leaders, marks=pytest.mark.ci),
-        pytest.param(pause_clients, marks=pytest.mark.ci),
-    ],
-)
+@pytest.mark.parametrize("fault", [kill_clients, kill_leaders, pause_clients])
 def test_random_faults(
     workload: type[Workload], fault: Callable[[type[Workload], int], None], seed: int
 ) -> None:

@@ -223,6 +223,7 @@ def test_number_of_indexed_watch_ranges_is_limited() -> None:
     )
 
 
+@pytest.mark.ci
 def test_polls_are_limited_and_dropped_with_their_connection() -> None:
     harness = GatewayHarness()
     op = operation("watch", revision=1, wait_ms=1_000)

@@ -30,6 +30,7 @@ def test_system_that_never_compacts_fails() -> None:
         repeat_until_compacted(history(lambda: False), lambda: Run(1, [1] * 50_000, 1, 1))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("puts", [1_000, 15_000, 40_000])
 def test_etcd_keeps_as_many_versions_as_dkv(puts: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(etcd, "_COMPACTION_POLL_S", 0.001)

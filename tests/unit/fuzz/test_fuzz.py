@@ -148,6 +148,7 @@ def test_any_client_frame_is_handled_and_accepted_writes_apply(frame: bytes) -> 
             assert len(outcome.responses) == len(msg.requests)
 
 
+@pytest.mark.ci
 @settings(max_examples=100)
 @given(corrupt(FRAMES))
 def test_unauthenticated_frame_never_passes_gateway(frame: bytes) -> None:

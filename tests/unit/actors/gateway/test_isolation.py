@@ -155,6 +155,7 @@ def test_rejected_message_is_freed_without_garbage_collection(
     assert refcount_after == refcount_before
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "op", [("lease_revoke", 7), ("delete_range",)], ids=["lease_revoke", "delete_range"]
 )

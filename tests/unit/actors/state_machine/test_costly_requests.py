@@ -81,6 +81,7 @@ def test_turn_serves_only_one_read_that_compares_thousands_of_values(ranges: int
     assert len(run_read_turn(replica, ("read_txn", body))) == 1
 
 
+@pytest.mark.ci
 def test_turn_loads_few_large_values_even_for_keys_only_list() -> None:
     replica, store = create_replica(30, bytes(MIB))
     # `full` adds metadata, such as each key's author, which is stored with the value.

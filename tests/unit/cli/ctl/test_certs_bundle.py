@@ -174,6 +174,7 @@ def test_bundle_requires_key_and_server_certificate(certs: CertsCli) -> None:
     assert not BUNDLE.exists()
 
 
+@pytest.mark.ci
 def test_encrypted_key_stays_encrypted(certs: CertsCli) -> None:
     assert certs.run(*WRITE_BUNDLE, "--lock", stdin="sesame\nsesame\n").code == Exit.OK
     with pytest.raises(CertificateError, match="no passphrase was provided"):

@@ -68,6 +68,7 @@ def test_revoked_name_is_reissued_only_on_request(
     assert "not reissued" not in provision()
 
 
+@pytest.mark.ci
 def test_output_is_stable_until_a_renewal(
     certs: CertsCli,
 ) -> None:
@@ -117,6 +118,7 @@ def test_ca_passphrase_is_needed_only_for_signing(
     assert parse_secrets(certs.run("kubernetes", "--client=app", stdin="correct\n"))
 
 
+@pytest.mark.ci
 def test_encrypted_key_is_rejected_and_suggested_command_fixes_it(certs: CertsCli) -> None:
     certs.run_ok("init")
     certs.run("client", "admin", "--role=admin", "--lock", stdin="a\na\n")

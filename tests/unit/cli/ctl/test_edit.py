@@ -191,6 +191,7 @@ def test_signal_after_a_failure_does_not_delete_the_draft(harness: EditHarness) 
     assert not harness.has_no_temp_files()
 
 
+@pytest.mark.ci
 def test_long_key_fits_into_a_file_name(harness: EditHarness) -> None:
     assert harness.edit(SAVE_SCRIPT, "k" * 300).code == Exit.OK
 

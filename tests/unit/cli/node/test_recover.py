@@ -66,6 +66,7 @@ def measure_loss(directory: Path, chosen: Log, best: Log) -> Loss:
     return compute_loss(*survivors)
 
 
+@pytest.mark.ci
 def test_logs_are_compared_by_term_then_length(tmp_path: Path) -> None:
     assert measure_loss(tmp_path / "1", SHORT_LOG, LONG_LOG) == Loss(
         common_index=4, entries=2, revisions=2, divergent_entries=0

@@ -69,6 +69,7 @@ def test_loops_of_one_thread_can_take_turns(kv: AsyncClient) -> None:
         assert [loop.run_until_complete(kv.add("n")) for loop in (one, other, one)] == [1, 2, 3]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "misuse",
     [

@@ -95,6 +95,7 @@ def test_pipeline_is_one_span(cluster: MemoryCluster, exporter: InMemorySpanExpo
     assert span.attributes["error.type"] == "ConditionFailed"
 
 
+@pytest.mark.ci
 def test_only_handlers_are_traced_in_the_background_and_in_new_traces(
     cluster: MemoryCluster, exporter: InMemorySpanExporter
 ) -> None:

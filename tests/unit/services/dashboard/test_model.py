@@ -66,6 +66,7 @@ def test_older_or_duplicate_entry_is_ignored() -> None:
     assert len(cache) == 2
 
 
+@pytest.mark.ci
 def test_cache_is_bounded_in_commands_and_bytes() -> None:
     cache = RecentLog()
     for index in range(1, MAX_COMMANDS // 100 + 20):

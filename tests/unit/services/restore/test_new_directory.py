@@ -33,6 +33,7 @@ from tests.support.backup.sample_backup import (
 )
 
 
+@pytest.mark.ci
 def test_restored_directory_passes_start_checks_and_has_all_data(tmp_path: Path) -> None:
     replica = build_replica()
     directory = tmp_path / "d"

@@ -69,6 +69,7 @@ def test_entry_that_does_not_follow_the_last_one_fails_an_assertion() -> None:
     assert tail.last == entry_position(build_entries(1, 1)[1])
 
 
+@pytest.mark.ci
 @given(st.lists(st.integers(1, 6), min_size=1, max_size=30).map(sorted), st.data())
 def test_terms_are_known_at_every_index_after_a_truncation(
     terms: list[int], data: st.DataObject

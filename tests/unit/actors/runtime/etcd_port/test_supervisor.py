@@ -72,6 +72,7 @@ def test_exited_child_restarts_with_exponential_backoff(parent: Parent) -> None:
     parent.stop()
 
 
+@pytest.mark.ci
 def test_only_changed_configuration_restarts_child(parent: Parent) -> None:
     first = "print('first'); sys.stdin.read(); print('finished')"
     parent.start(first)

@@ -134,6 +134,7 @@ def commit_within_pending_bytes(store: SqliteStateStore) -> int:
     return estimate
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("size", [0, PAGE_BYTES // 8, PAGE_BYTES // 2, PAGE_BYTES * 3 // 2])
 def test_pending_bytes_cover_inserts_and_purges(store: SqliteStateStore, size: int) -> None:
     for revision in range(1, 400):

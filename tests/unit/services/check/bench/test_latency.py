@@ -40,6 +40,7 @@ def test_percentiles_differ_from_the_sorted_list_by_less_than_a_bucket(
     assert histogram.mean_us == pytest.approx(sum(latencies_us) / len(latencies_us))
 
 
+@pytest.mark.ci
 @given(st.lists(LATENCIES_US, min_size=1, max_size=200), st.integers(1, 20))
 def test_bars_contain_every_operation_without_gaps(latencies_us: list[int], max_bars: int) -> None:
     # Bars are the latency ranges into which the histogram is condensed for display.
