@@ -153,7 +153,7 @@ def test_keyboard_navigates_tree_and_edits_key(page: Page, kv: Client) -> None:
     expect_value(page, "walk/a/1")
     kv.put("walk/a/0", "")
     expect_tree(page, "0", "1")
-    expect(page.get_by_title("walk/a/1")).to_be_focused()
+    expect(page.locator("#tree").get_by_title("walk/a/1")).to_be_focused()
     for key in ("Tab", "Enter", "Tab", "Enter"):  # Activate Edit, then Save.
         page.keyboard.press(key)
     expect(page.locator("#key-outcome")).to_contain_text("Saved as revision")

@@ -85,7 +85,7 @@ def test_reader_sees_cluster_name_and_node_details(
     expect(field(page, "Address")).to_have_text(cluster.endpoints())
     expect(field(page, "Version")).to_have_text(status.consensus.version)
     expect(field(page, "Quota used")).to_have_text("0%")
-    expect(field(page, "Free disk")).to_have_text(re.compile(r"^[\d.]+ [MGT]B$"))
+    expect(field(page, "Free disk")).to_have_text(re.compile(r"^[\d.]+ [MGT]iB$"))
     expect(field(page, "Certificate expiry").locator(".has-warning")).to_contain_text("(9 days)")
     show_view(page, "#keys?key=k")
     expect(page).to_have_title("production · k · Keys · dkv")
