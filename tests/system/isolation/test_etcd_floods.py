@@ -3,7 +3,9 @@
 `tests/system/etcd/test_limits.py` has the floods of idle connections and unread input.
 """
 
+import threading
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from itertools import chain, count, cycle, product, repeat
 
@@ -72,6 +74,24 @@ class EtcdVictim:
                 assert next(renewals).get("TTL") == self._ttl_s
         assert self._etcd("KV.Range", key=self._lock_key).get("count") == 1
 
+    @contextmanager
+    def renewing(self) -> Iterator[None]:
+        """Renew the lease three times per TTL during the block, as etcd's clients do."""
+        stop = threading.Event()
+
+        def renew() -> None:
+            while not stop.wait(self._ttl_s / 3):
+                with self._etcd.stream("Lease.LeaseKeepAlive", TIMEOUT_S, ID=self._lease) as call:
+                    assert next(call).get("TTL") == self._ttl_s, "the victim's lease has expired"
+
+        with ThreadPoolExecutor(1) as thread:
+            future = thread.submit(renew)
+            try:
+                yield
+            finally:
+                stop.set()
+                future.result()
+
 
 @pytest.fixture(autouse=True)
 def _create_admin_and_data(node: Cluster) -> None:
@@ -100,8 +120,15 @@ def assert_harmless(
             assert ADMIN in etcd("Auth.UserList")["users"]
 
     with node.etcd.tls_grpc(node.etcd.pair(VICTIM)) as etcd:
-        checks = (EtcdVictim(etcd, choose_ttl_s(duration_s)).assert_progress, assert_admin_connects)
-        assert_isolated(node, attack, arrivals, *checks, duration_s=duration_s)
+        victim = EtcdVictim(etcd, choose_ttl_s(duration_s))
+
+        def check() -> None:
+            victim.assert_progress()
+            # The admin's handshakes queue behind the flood's, which can take longer than the TTL.
+            with victim.renewing():
+                assert_admin_connects()
+
+        assert_isolated(node, attack, arrivals, check, duration_s=duration_s)
 
 
 def flood_port(
