@@ -6,7 +6,8 @@
 3. On error the temporary file is deleted. A killed process leaves the file behind, unlocked, and
    the next write to the same name deletes it.
 
-Standard output (`-`), pipes and devices are written directly.
+Standard output (`-`), pipes and devices are written directly. A link or another user's pipe counts
+as an existing file, because it may have been planted to capture the data.
 
 On Windows, an open file cannot be deleted, which takes the place of the lock. A file is private
 there if `mode` says so, whatever the permissions of the file that it replaces.
@@ -98,7 +99,7 @@ def _open_target(path: Path, replace: bool, mode: int) -> Iterator[IO[bytes]]:
     fd = inherited_descriptor(path, 1)
     if fd is not None or _is_special_file(path):
         sys.stdout.flush()
-        with _open_stream(path if fd is None else os.dup(fd)) as stream:
+        with _open_stream(path if fd is None else os.dup(fd), replace) as stream:
             yield stream
     else:
         # As with O_EXCL, a new file is not created through a link, which anyone may have planted.
@@ -189,7 +190,7 @@ def _is_special_file(path: Path) -> bool:
 
 if sys.platform == "win32":
 
-    def _open_stream(file: Path | int) -> IO[bytes]:
+    def _open_stream(file: Path | int, replace: bool) -> IO[bytes]:
         return io.BufferedWriter(windows.RedirectedStream(file, "w"))
 
     def _create_temp_file(temp_path: str, mode: int) -> int:
@@ -205,8 +206,22 @@ if sys.platform == "win32":
 
 else:
 
-    def _open_stream(file: Path | int) -> IO[bytes]:
-        return open(file, "wb")
+    def _open_stream(file: Path | int, replace: bool) -> IO[bytes]:
+        if replace or isinstance(file, int):
+            return open(file, "wb")
+        # Check before opening, which waits for a pipe's reader, and again in case of a swap.
+        if _may_be_planted(file.lstat()):
+            raise FileExistsError
+        fd = os.open(file, os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        if _may_be_planted(os.fstat(fd)):
+            os.close(fd)
+            raise FileExistsError
+        return open(fd, "wb")
+
+    def _may_be_planted(status: os.stat_result) -> bool:
+        if stat.S_ISFIFO(status.st_mode):
+            return status.st_uid not in (0, os.getuid())
+        return stat.S_ISLNK(status.st_mode) or stat.S_ISREG(status.st_mode)
 
     def _create_temp_file(temp_path: str, mode: int) -> int:
         """Create and lock the temporary file, and return its descriptor."""
@@ -229,7 +244,8 @@ else:
             os.close(fd)
 
     def _commit(stream: IO[bytes], temp_path: str, target: str, replace: bool) -> None:
-        _copy_permissions(stream.fileno(), target)
+        if replace:
+            _copy_permissions(stream.fileno(), target)
         sync_file(stream.fileno())
         # Move the file while it is locked, so that no other process deletes it.
         _move_into_place(temp_path, target, replace)

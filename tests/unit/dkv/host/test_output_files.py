@@ -74,11 +74,23 @@ def test_symlink_is_followed_and_preserved(tmp_path: Path) -> None:
 
 
 @pytest.mark.posix("needs symbolic links")
-def test_new_file_is_not_created_through_a_symlink(tmp_path: Path) -> None:
-    (tmp_path / "link").symlink_to("victim")
+@pytest.mark.parametrize("target", ["victim", "/dev/null"])
+def test_new_file_is_not_created_through_a_symlink(tmp_path: Path, target: str) -> None:
+    (tmp_path / "link").symlink_to(target)
     with pytest.raises(FileError, match="already exists"):
         _write(tmp_path / "link", b"new")
     assert _list_names(tmp_path) == ["link"]
+
+
+@pytest.mark.posix("needs file modes")
+def test_new_file_does_not_inherit_from_one_that_appears_meanwhile(tmp_path: Path) -> None:
+    path = tmp_path / "a"
+    with pytest.raises(FileError, match="already exists"), open_output(path):  # noqa: PT012
+        (temporary,) = tmp_path.iterdir()
+        os.link(temporary, tmp_path / "kept")
+        path.touch()
+        path.chmod(0o666)
+    assert _mode(tmp_path / "kept") == 0o600
 
 
 @pytest.mark.posix("needs pathconf")
@@ -155,6 +167,26 @@ def test_devices_and_pipes_are_written_directly(tmp_path: Path) -> None:
     reader.join()
     assert contents == [b"through"]
     assert _list_names(tmp_path) == ["pipe"]
+
+
+@pytest.mark.posix("needs named pipes")
+def test_file_that_takes_the_place_of_a_pipe_is_not_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "a"
+    os.mkfifo(path)
+    (tmp_path / "planted").touch()
+    real_open = os.open
+
+    def swap_and_open(name: Path, flags: int) -> int:
+        (tmp_path / "planted").replace(path)
+        return real_open(name, flags)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", swap_and_open)
+        with pytest.raises(FileError, match="already exists"):
+            _write(path, b"secret")
+    assert path.read_bytes() == b""
 
 
 @pytest.mark.posix("needs /dev")
