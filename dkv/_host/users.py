@@ -7,6 +7,7 @@ link can reach, and new files have the right owner from the start.
 The ids apply to all threads. For any user other than root, nothing here has an effect.
 """
 
+import errno
 import os
 import stat
 import sys
@@ -101,30 +102,43 @@ def _switch_to(account: Account) -> None:
             ) from error
 
 
-def as_caller(path: Path | None) -> AbstractContextManager[None]:
-    """Within `acting_as`, return to root to open a path that root has named.
+def as_caller(*paths: Path) -> AbstractContextManager[None]:
+    """Within `acting_as`, return to root to open paths that root has named.
 
-    A path that the current user could have redirected is opened as that user, because it could
-    lead to something that only root may read.
+    If the current user could have redirected one of them, they are opened as that user, because it
+    could lead to something that only root may read.
 
     Args:
-        path: The file or directory, or None for something else, such as a bucket.
+        *paths: The files or directories. There are none for something else, such as a bucket.
     """
-    if sys.platform != "win32" and is_root() and not (path and _is_suspect(path, os.geteuid())):
-        return acting_as(ROOT)
+    if sys.platform != "win32" and is_root():
+        uid = os.geteuid()
+        if not any(_is_suspect(path, uid) for path in paths):
+            return acting_as(ROOT)
     return nullcontext()
 
 
 def open_as_caller(path: Path) -> IO[bytes]:
-    """Open a file in a directory that another user may control, or raise `OSError`.
+    """Open a file in a directory that another user may control.
 
-    Root refuses a link, because that user could create one after `as_caller` has looked.
+    Raises:
+        Misconfigured: The caller is root, and the file is a link. Any link is refused, because that
+            user could create one after `as_caller` has looked.
+        OSError: The file cannot be opened.
     """
     extra_flags = 0
     if sys.platform != "win32" and is_root():
         extra_flags = os.O_NOFOLLOW
     with as_caller(path):
-        return open(path, "rb", opener=lambda name, flags: os.open(name, flags | extra_flags))
+        try:
+            return open(path, "rb", opener=lambda name, flags: os.open(name, flags | extra_flags))
+        except OSError as error:
+            if extra_flags and error.errno == errno.ELOOP:
+                raise Misconfigured(
+                    f"cannot read {path}: root does not follow links there; replace the link with "
+                    "the file, or run the command as the node's user"
+                ) from error
+            raise
 
 
 def _is_suspect(path: Path, uid: int) -> bool:

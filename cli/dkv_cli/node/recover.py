@@ -93,7 +93,7 @@ def recover(
     if new_directory and options:
         begin_restore(new_directory)
         options.check_member_certificates()
-    with scratch_directory(new_directory) as scratch:
+    with scratch_directory(new_directory, directories) as scratch:
         strict = bool(new_directory or file)
         source_directory = _choose_directory(directories, source, scratch, strict=strict)
         backup = file or scratch / "backup.dkv"

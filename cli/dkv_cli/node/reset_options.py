@@ -1,5 +1,6 @@
 """The --reset-access option of `dkv restore` and `dkv recover`."""
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -12,9 +13,9 @@ from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv_actors.core.kv.access import unpack_access
 from dkv_cli.reset_prompt import confirm_reset, revocations_option, yes_option
 from dkv_services.certs.revocation_file import (
+    REVOCATION_FILE,
     RevocationRecord,
     read_revocation_file,
-    read_revocations,
 )
 from dkv_services.restore.source import VerifiedBackup
 
@@ -67,18 +68,25 @@ class ResetOptions(NamedTuple):
             if self.revocations:
                 raise Misconfigured("--revocations needs --reset-access")
             return None
-        if self.revocations:
-            with as_caller(self.revocations):
-                return AccessReset(read_revocation_file(self.revocations), self.yes)
-        if certs:
-            with as_caller(certs):
-                if (certs / AUTHORITY_KEY_FILE).exists():
-                    return AccessReset(read_revocations(certs), self.yes)
-        raise Misconfigured(
-            "--reset-access needs the CA's records, or revoked keys would work again; pass "
-            "--revocations with a copy of the file `revoked` in the CA directory, or with "
-            "/dev/null if there is none"
-        )
+        file = self.revocations or _find_revocation_file(certs)
+        if file is None:
+            return AccessReset([], self.yes)
+        with as_caller(file):
+            return AccessReset(read_revocation_file(file), self.yes)
+
+
+def _find_revocation_file(certs: Path | None) -> Path | None:
+    """Return the file in the CA directory `certs`, or None if the CA has revoked nothing."""
+    if certs:
+        with as_caller(certs):
+            if (certs / AUTHORITY_KEY_FILE).exists():
+                file = certs / REVOCATION_FILE
+                return file if os.path.lexists(file) else None
+    raise Misconfigured(
+        "--reset-access needs the CA's records, or revoked keys would work again; pass "
+        "--revocations with a copy of the file `revoked` in the CA directory, or with "
+        "/dev/null if there is none"
+    )
 
 
 def pop_reset_options(params: dict[str, Any]) -> ResetOptions:

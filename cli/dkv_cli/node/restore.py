@@ -368,8 +368,10 @@ def _begin_unattended(
     if reason := unattended.find_skip_reason(options.initial_members()):
         return reason
     options.seed(b"")  # Report incomplete options before any waiting.
-    if reason := unattended.find_cluster(probe.contacts(options), probe.credentials(options)):
-        return reason
+    credentials = probe.credentials(options)
+    with as_caller(*(credentials or ())):
+        if reason := unattended.find_cluster(probe.contacts(options), credentials):
+            return reason
     begin_restore(unattended.directory)
     click.echo(f"{options.name} has no data; waiting for the backup from {snapshot_name(url)}")
     return unattended.wait_for_input(Path(url))

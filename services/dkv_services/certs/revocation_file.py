@@ -14,7 +14,7 @@ from dkv._security.errors import CertificateError
 from dkv._security.files import read_file
 from dkv_services.certs.writing import replace_file
 
-_FILE_NAME = "revoked"
+REVOCATION_FILE = "revoked"
 _HEADER = "# Written by `dkvctl certs revoke`. Columns: name, highest revoked serial, public key.\n"
 _LINE = re.compile(r"(\S+) ([0-9]{1,18}) ([0-9a-f]{64}|-)")
 _MAX_FILE_BYTES = 64 * MIB
@@ -41,7 +41,7 @@ class RevocationRecord(NamedTuple):
 
 def read_revocations(directory: Path) -> list[RevocationRecord]:
     """Like `read_revocation_file`, for a CA's directory, which may not have the file yet."""
-    path = directory / _FILE_NAME
+    path = directory / REVOCATION_FILE
     return read_revocation_file(path) if path.exists() else []
 
 
@@ -73,7 +73,7 @@ def append_revocations(directory: Path, records: Iterable[RevocationRecord]) -> 
         f"{name} {serial} {key.hex() if key else '-'}\n"
         for name, serial, key in (*read_revocations(directory), *records)
     ]
-    replace_file(directory / _FILE_NAME, "".join((_HEADER, *lines)).encode(), 0o644)
+    replace_file(directory / REVOCATION_FILE, "".join((_HEADER, *lines)).encode(), 0o644)
 
 
 def describe_skipped(path: Path, subcommand: str) -> str:

@@ -159,7 +159,7 @@ def open_verified(
 
 def _as_caller_of(url: str | None) -> AbstractContextManager[None]:
     location = parse_url(url) if url else None
-    return as_caller(location if isinstance(location, Path) else None)
+    return as_caller(location) if isinstance(location, Path) else as_caller()
 
 
 def _mark_final(backup: VerifiedBackup) -> VerifiedBackup:

@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from dkv._errors import ExitCode, FatalError
-from dkv._host.output_files import open_output
+from dkv._host.output_files import TEMP_SUFFIX, open_output
 from dkv._host.users import as_caller
 from dkv_actors.runtime.storage.inspection import copy_data_directory
 from dkv_services.restore.quorum_loss import (
@@ -44,15 +44,17 @@ class Comparison(NamedTuple):
 
 
 @contextmanager
-def scratch_directory(new_directory: Path | None) -> Iterator[Path]:
+def scratch_directory(new_directory: Path | None, survivors: Iterable[Path]) -> Iterator[Path]:
     """Yield a temporary directory for the copies, in the new data directory or else in TMPDIR.
 
     The data volume is made for this much data, and may be encrypted, whereas /tmp may be neither.
-    What a killed recovery has left there is deleted first.
+    What a killed recovery has left there is deleted first, unless it holds one of `survivors`.
     """
-    for leftover in new_directory.glob(f"{_SCRATCH_PREFIX}*") if new_directory else ():
-        shutil.rmtree(leftover)
-    with TemporaryDirectory(prefix=_SCRATCH_PREFIX, dir=new_directory) as directory:
+    needed = [survivor.resolve() for survivor in survivors]
+    for leftover in new_directory.glob(f"{_SCRATCH_PREFIX}*{TEMP_SUFFIX}") if new_directory else ():
+        if not any(path.is_relative_to(leftover.resolve()) for path in needed):
+            shutil.rmtree(leftover)
+    with TemporaryDirectory(TEMP_SUFFIX, _SCRATCH_PREFIX, new_directory) as directory:
         yield Path(directory)
 
 

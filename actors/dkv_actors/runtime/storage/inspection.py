@@ -38,7 +38,7 @@ def copy_data_directory(directory: Path, scratch: Path | None = None) -> Iterato
     """Yield a temporary copy of a data directory, made in `scratch` or else in TMPDIR.
 
     Raises:
-        Misconfigured: The path is not a data directory.
+        Misconfigured: The path is not a data directory, or root has found a link in it.
         FatalError: The directory is locked by a running node, has an older format, or cannot be
             copied.
     """

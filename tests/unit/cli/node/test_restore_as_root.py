@@ -147,14 +147,44 @@ def test_link_cannot_make_root_read_the_trust_file() -> None:
 def test_root_follows_no_link_among_a_survivors_files() -> None:
     """Whose link it is cannot be checked, because the user may replace it before it is opened."""
     Path("home/survivor/state.9.db").symlink_to(Path("home/key").absolute())
-    assert "symbolic links" in run(*RECOVER, "home/survivor").stdout
+    assert "root does not follow links" in run(*RECOVER, "home/survivor").stdout
 
 
 def test_rerun_deletes_the_copies_of_a_killed_recovery() -> None:
-    Path("lib/n1/dkv-recover-killed").mkdir(parents=True)
+    Path("lib/n1/dkv-recover-killed.partial").mkdir(parents=True)
     give_to_user("lib")
     assert_user_can_start_node(run(*RECOVER, "home/survivor"))
     assert not list(Path("lib/n1").glob("dkv-recover-*"))
+
+
+def test_recover_keeps_survivors_inside_the_new_directory() -> None:
+    named = Path("lib/n1/dkv-recover-killed.partial/copy")
+    unnamed = Path("lib/n1/dkv-recover-n2")
+    named.parent.mkdir(parents=True)
+    create_directory(named, LONG_LOG)
+    create_directory(unnamed, SHORT_LOG)
+    give_to_user("lib")
+    assert_user_can_start_node(run(*RECOVER, str(named)))
+    assert (named / "log.db").exists()
+    assert (unnamed / "log.db").exists()
+
+
+def test_pipe_of_the_user_does_not_receive_the_data() -> None:
+    os.mkfifo("lib/saved.dkv")
+    give_to_user("lib")
+    with open(os.open("lib/saved.dkv", os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        result = run(*DKV, "recover", "home/survivor", "--save=lib/saved.dkv")
+        assert not reader.read()
+    assert "already exists" in result.stdout
+
+
+def test_link_in_a_copied_ca_cannot_make_root_read() -> None:
+    assert run(*DKVCTL, "certs", "cluster", "n1", "--dir=home/certs").returncode == 0
+    Path("home/certs/revoked").symlink_to("../key")
+    give_to_user("home/certs")
+    options = ("--name=n1", "--initial-cluster=n1=a", "--certs=home/certs", "--data-dir=lib/n1")
+    result = run(*DKV, "restore", "home/backup.dkv", *options, "--reset-access", "--yes")
+    assert "Permission denied" in result.stdout
 
 
 def test_code_that_the_user_cannot_read_is_reported_first() -> None:
@@ -182,7 +212,7 @@ def test_user_needs_no_access_to_the_ca_or_the_backup_url() -> None:
     options = ("--name=n1", "--initial-cluster=n1=a", "--certs=home/certs", "--data-dir=lib/n1")
     unattended = ("--if-empty", f"--until={datetime.now(UTC) + timedelta(hours=1):%FT%TZ}")
     Path("home/empty").mkdir()
-    more = ("--reset-access", "--yes", "--backup-url=home/empty")
+    more = ("--reset-access", "--yes", "--backup-url=home/empty", "--probe=127.0.0.1:1")
     assert_user_can_start_node(
         run(*DKV, "restore", "home/backup.dkv", *options, *unattended, *more)
     )
