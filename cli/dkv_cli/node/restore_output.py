@@ -107,7 +107,7 @@ def _print_access(result: RestoreResult, *, is_reset: bool) -> None:
     if is_reset:
         advice = " (reset); recreate your users and roles once the cluster runs"
     elif result.backup.point:
-        advice = " (the timeline's newest); reapply any revocations made after its last upload"
+        advice = "; reapply any revocations made after the backup's last upload"
     else:
         advice = "; reapply any revocations made since the backup"
     click.echo(f"access      {users}, {roles}, {revocations}{advice}")

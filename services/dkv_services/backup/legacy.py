@@ -102,6 +102,12 @@ def is_converted_access(packed: bytes) -> bool:
     return bool(packed) and _CONVERTED in unpack(packed)
 
 
+def repack_access(packed: bytes, access: Access) -> bytes:
+    """Serialize `access` in place of the rules `packed`, with any record of their conversion."""
+    record = {_CONVERTED: unpack(packed)[_CONVERTED]} if is_converted_access(packed) else {}
+    return pack(access.to_dict() | record)
+
+
 class WidenedAccess(NamedTuple):
     """The names for which some credential permits more after the conversion than it did in 0.5.
 

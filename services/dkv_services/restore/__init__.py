@@ -3,6 +3,7 @@
 Modules:
     member: Restores one member. Start here.
     source: Opens and verifies the snapshot or repository to restore.
+    later_revocations: Adds the revocations of later timelines.
     new_directory: Writes the data directory.
     owner: Chooses the user as whom root writes it.
     unattended: Decides whether `dkv restore --if-empty` restores.

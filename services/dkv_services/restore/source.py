@@ -38,6 +38,7 @@ from dkv_services.backup.restore_point import (
 from dkv_services.backup.snapshot_files import is_snapshot, open_snapshot, snapshot_name
 from dkv_services.backup.stores import open_store
 from dkv_services.etcd.snapshot.detection import open_backup
+from dkv_services.restore.later_revocations import add_later_revocations
 
 
 class RestoreSource(NamedTuple):
@@ -215,16 +216,19 @@ def _verify_point(
             require_newest_timeline(timelines, timeline)
         later_revision = max(item.revision for item in timelines)
     point = read_point(repository, timeline, source.target, verify, reporter.warn)
+    header = point.summary.header
+    access = add_later_revocations(header.access, repository, timelines, timeline, reporter.warn)
+    header = header._replace(access=access)
     newest = max(timelines, key=lambda item: item.revision)
     if newest.cluster != timeline.cluster and newest.revision >= timeline.revision:
         reporter.warn(
-            f"timeline {newest.id} is newer than the one being restored, so its writes and "
-            f"access rules are not included; restore it instead with --timeline {newest.id}, or "
-            "reapply any revocations that were made in it"
+            f"timeline {newest.id} is newer than the one being restored, so its writes, users and "
+            f"roles are not included; restore it instead with --timeline {newest.id}, or repeat "
+            "its changes to the access rules. If they locked out an intruder, add --reset-access"
         )
     return VerifiedBackup(
         url=source.url,
-        summary=point.summary._replace(later_revision=later_revision),
+        summary=point.summary._replace(header=header, later_revision=later_revision),
         read_versions=partial(read_versions, repository, point.plan),
         point=point,
         timeline=timeline.id,
