@@ -27,11 +27,14 @@ def add_later_revocations(
         repository: The repository.
         timelines: All its timelines.
         source: The timeline that is being restored.
-        warn: Is told about each timeline that adds revocations, or cannot be read. The latter is
-            no error, because its damage may be the reason for restoring an earlier one.
+        warn: Is told about each timeline that adds revocations, or whose rules are damaged or
+            cannot be decrypted. That is no error, because it may be why an earlier one is restored.
 
     Returns:
         The serialized rules to restore.
+
+    Raises:
+        StorageError: A timeline's rules cannot be downloaded.
     """
     access = unpack_access(packed)
     revoked = {revocation_id(row): row for row in access.revoked}
@@ -65,13 +68,18 @@ def _read_newest_access(
 ) -> bytes:
     """Return a timeline's serialized rules, or warn and return empty ones."""
     problem = "its newest access rules are missing"
+    storage_error = None
     # Access objects come first, because they are far smaller.
     for item in (*reversed(timeline.access_objects), *reversed(timeline.bases)):
         if timeline.newest and item.access_tag == timeline.newest.access_tag:
             try:
                 return repository.read_access(item)
-            except (IdentityError, ObjectError, StorageError) as error:
+            except (IdentityError, ObjectError) as error:
                 problem = str(error)
+            except StorageError as error:  # A bucket may have archived this copy, but not a base.
+                storage_error = error
+    if storage_error:
+        raise storage_error
     warn(
         f"keys that were revoked in timeline {timeline.id} will work again, unless you "
         f"use `dkv restore --reset-access` or solve this problem first: {problem}"

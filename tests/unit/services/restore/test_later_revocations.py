@@ -7,6 +7,7 @@ import pytest
 from dkv._protocol.access import Revocation
 from dkv_actors.core.kv.access import Access, unpack_access
 from dkv_services.backup.directory_store import DirectoryStore
+from dkv_services.backup.object_store import StorageError
 from dkv_services.backup.restore_point import RestoreTarget
 from dkv_services.restore.source import Reporter, RestoreSource, open_verified
 from tests.support.backup.scripted_history import ScriptedHistory
@@ -78,3 +79,22 @@ def test_damaged_rules_are_read_from_a_base_or_else_reported(tmp_path: Path) -> 
     access, warnings = restore(tmp_path)
     assert access.revoked == (OLD,)
     assert "will work again" in warnings
+
+
+def test_failed_download_fails_the_restore_unless_a_base_has_the_rules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rules, base = add_timeline(tmp_path, 10, Access(revoked=(STOLEN,)))
+    failing = {rules}
+    open_read = DirectoryStore.open_read
+
+    def open_or_fail(store: DirectoryStore, name: str) -> object:
+        if tmp_path / name in failing:
+            raise StorageError("timed out")
+        return open_read(store, name)
+
+    monkeypatch.setattr(DirectoryStore, "open_read", open_or_fail)
+    assert restore(tmp_path)[0].revoked == (OLD, STOLEN)
+    failing.add(base)
+    with pytest.raises(StorageError, match="timed out"):
+        restore(tmp_path)
