@@ -246,8 +246,8 @@ class WorkQueue:
             handler: Called with each job, on a separate thread. If it returns, the job is
                 acknowledged. If it raises, the error is logged and the job is retried. It should
                 stop when `job.lost` is set.
-            concurrency: The maximum number of jobs in progress. A job that was `interrupted` runs
-                alone at first, in case it crashes the process.
+            concurrency: The maximum number of jobs in progress. A job that was `interrupted` twice
+                in a row runs alone at first, in case it crashes the process.
             shutdown_timeout: Seconds for which closing the worker waits for jobs in progress,
                 before it sets their `lost` events and releases them.
 

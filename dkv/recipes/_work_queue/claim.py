@@ -15,6 +15,9 @@ from dkv.recipes._work_queue.retry_policy import RetryPolicy
 from dkv.recipes._work_queue.search import AvailableJob
 
 _DELAYED = b"waiting for a retry"
+# Both are a count of 0, also to workers of 1.0.0, which read anything but digits as 0.
+_FIRST_CLAIM = b"0000"
+_SECOND_CLAIM = b"+000"
 # If a claim is lost, the cluster is probably unreachable, so its release is not worth a long wait.
 _LOST_RELEASE_TIMEOUT_S = 0.5
 # A rejection may persist, so the job waits even if its queue has no retry delay.
@@ -31,6 +34,7 @@ class Claim:
     - The key holds the number of crashes to count if the current claim is interrupted. It starts at
       0, because the cause may be another job, an outage, or a copy of the queue. Only
       `start_attempt` raises it, which a worker calls once the job is its only one.
+    - The second claim only changes how that 0 is spelled, so that the third finds a *suspect*.
     - Every write after the first is conditional on the claim's key having this lease.
     - Every way of ending the claim revokes its lease, even if the caller is cancelled. If a move
       is rejected, that happens only after the job's delay.
@@ -46,6 +50,7 @@ class Claim:
         revision: The revision that wrote the claim's key.
         value: The job's value.
         was_interrupted: Whether an earlier claim at this position was interrupted.
+        is_suspect: Whether that happened more than once, so that the next time counts as a failure.
         crashes: How many of those interruptions count as failures.
         has_ended: Whether the job has been acknowledged, failed, released or interrupted.
         is_cancelled: Set by a worker when it cancels the handler. However that then ends, the job
@@ -59,6 +64,7 @@ class Claim:
         self.revision = 0
         self.value = job.value
         self.was_interrupted = job.attempts is not None
+        self.is_suspect = self.was_interrupted and job.attempts != _FIRST_CLAIM
         self.crashes = int(job.attempts) if job.attempts and job.attempts.isdigit() else 0
         self.has_ended = False
         self.is_cancelled = False
@@ -109,8 +115,9 @@ class Claim:
     async def acquire(self) -> None:
         """Claim the job, or end the claim if the job has changed. Call it through `acquire_all`."""
         writes = [Do.put(self.keys.claim, lowlevel.default_lock_value(self._kv), lease=self.lease)]
-        if not self.was_interrupted:
-            writes.append(self._put_crashes(0))
+        if not self.is_suspect:
+            count = _SECOND_CLAIM if self.was_interrupted else _FIRST_CLAIM
+            writes.append(Do.put(self.keys.attempts, count))
         try:
             outcome = await self.lease.grant(self._candidate.is_unchanged, writes)
         except Rejected:
@@ -122,7 +129,7 @@ class Claim:
     async def start_attempt(self) -> bool:
         """Prepare to run the job. Return False, and end the claim, if it has expired meanwhile."""
         try:
-            if self.was_interrupted:
+            if self.is_suspect:
                 # If this fails, the job merely gets one more attempt.
                 with suppress(RequestError):
                     await self._kv.txn([self.held], [self._put_crashes(self.crashes + 1)])
@@ -229,7 +236,8 @@ class Claim:
         lost, and the outage does not count against the job.
         """
         keys = self.keys
-        undo = self._put_crashes(self.crashes) if self.was_interrupted else Do.delete(keys.attempts)
+        previous = self._candidate.attempts
+        undo = Do.delete(keys.attempts) if previous is None else Do.put(keys.attempts, previous)
         pause = RetryPause(self._kv, f"release {keys.description}")
         try:
             while True:

@@ -95,7 +95,7 @@ class Claimer:
         return batch.claims
 
     async def _claim_leading(self, jobs: list[JobKeys]) -> _ClaimResult:
-        """Claim some leading jobs. One that was interrupted or is exhausted is claimed alone."""
+        """Claim some leading jobs. One that is a suspect or is exhausted is claimed alone."""
         started_at = lowlevel.current_time(self._kv)
         candidates = await read_candidates(self._kv, jobs)
         if not candidates:
@@ -104,7 +104,7 @@ class Claimer:
         claims = [Claim(self._kv, job, self._ttl, self._policy) for job in candidates]
         ordinary = list(takewhile(_may_share_a_batch, claims))
         if len(ordinary) < len(claims):
-            # After a crash, many jobs are interrupted, and the rest of each batch is read in vain.
+            # Crashes leave many suspects in a row, and the rest of each batch is read in vain.
             self._batch_jobs = min(self._batch_jobs, max(len(ordinary), 1))
         tried = ordinary[: self._batch_jobs] or claims[:1]
         return _ClaimResult(await acquire_all(self._kv, tried), len(tried))
@@ -118,4 +118,4 @@ class Claimer:
 
 
 def _may_share_a_batch(claim: Claim) -> bool:
-    return not claim.was_interrupted and not claim.is_exhausted
+    return not claim.is_suspect and not claim.is_exhausted

@@ -166,8 +166,8 @@ class AsyncWorkQueue:
             handler: A coroutine function that is called with each job. If it returns, the job is
                 acknowledged. If it raises, the error is logged and the job is retried. It is
                 cancelled if the claim expires.
-            concurrency: The maximum number of jobs in progress. A job that was `interrupted` runs
-                alone at first, in case it crashes the process.
+            concurrency: The maximum number of jobs in progress. A job that was `interrupted` twice
+                in a row runs alone at first, in case it crashes the process.
             shutdown_timeout: Seconds for which closing the worker waits for jobs in progress,
                 before it cancels their handlers and releases them.
 

@@ -1,7 +1,8 @@
 """`AsyncWorker`: claims jobs, and runs a handler for each in its own task.
 
-If a process dies, any of its jobs may be the cause. So a job that was interrupted runs alone, and
-only a further interruption counts as its failure.
+If a process dies, any of its jobs may be the cause. Usually none is, so they run again like any
+others. A job that is interrupted twice in a row is a suspect. It runs alone, and only a further
+interruption counts as its failure.
 
 Handlers may wait for each other's jobs, so this isolation has a timeout. A crash after the timeout
 still counts, or a slow job could crash workers forever. It also doubles the timeout, so that slow
@@ -24,7 +25,7 @@ from dkv.recipes._work_queue.retry_policy import check_count, check_seconds
 
 _ISOLATION_TIMEOUT_S = 60.0
 _MAX_ISOLATION_DOUBLINGS = 10
-# The workers of an event loop die together, so they take turns with their interrupted jobs.
+# The workers of an event loop die together, so they take turns with their suspects.
 _isolation_locks: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = (
     WeakValueDictionary()
 )
@@ -70,8 +71,8 @@ class AsyncWorker(AsyncBackgroundRecipe):
             while True:
                 for claim in await self._reserve():
                     task = self._start_job(claim)
-                    # An interrupted job is always claimed alone.
-                    if claim.was_interrupted and self._concurrency > 1:
+                    # A suspect is always claimed alone.
+                    if claim.is_suspect and self._concurrency > 1:
                         await self._pause_claiming(claim, task)
                 while not self._count_free_slots():
                     await asyncio.wait(self._jobs, return_when=asyncio.FIRST_COMPLETED)
@@ -92,9 +93,11 @@ class AsyncWorker(AsyncBackgroundRecipe):
                 await self._queue.pause.after(error)
 
     def _start_job(self, claim: Claim) -> asyncio.Task[None]:
-        if claim.was_interrupted:
+        if claim.is_suspect:
             task = lowlevel.create_task(self._kv, self._process_alone(claim, list(self._jobs)))
         else:
+            if claim.was_interrupted:
+                logger.warning("%s was interrupted, and will run again", claim.keys.description)
             task = lowlevel.create_task(self._kv, self._process(claim))
         self._jobs[task] = claim
         task.add_done_callback(self._jobs.pop)
@@ -109,7 +112,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
             )
 
     async def _process_alone(self, claim: Claim, earlier_tasks: list[asyncio.Task[None]]) -> None:
-        logger.warning("%s was interrupted, and will run alone", claim.keys.description)
+        logger.warning("%s was interrupted again, and will run alone", claim.keys.description)
         lock = _isolation_locks.setdefault(asyncio.get_running_loop(), asyncio.Lock())
         async with AsyncExitStack() as stack:
             try:

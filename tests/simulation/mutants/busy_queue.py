@@ -54,10 +54,34 @@ BUSY_QUEUE = (
         (Edit(AsyncWorker, "_reserve", "self._count_free_slots", "lambda: self._concurrency"),),
     ),
     Mutant(
-        "interrupted_job_joins_a_batch",
+        "one_crash_pauses_the_queue",
+        "Every job of a dead worker runs alone.",
+        busy_queue.check_one_crash_does_not_pause_the_queue,
+        (Edit(Claim, "__init__", " and job.attempts != _FIRST_CLAIM", ""),),
+    ),
+    Mutant(
+        "crashing_job_is_never_suspected",
+        "Each interruption looks like the first, so a job crashes workers forever.",
+        busy_queue.check_crashes_count_from_the_third,
+        (Edit(Claim, "acquire", "_SECOND_CLAIM", "_FIRST_CLAIM"),),
+    ),
+    Mutant(
+        "second_interruption_uses_an_attempt",
+        "A job is charged for a crash during its second run, which was not alone.",
+        busy_queue.check_crashes_count_from_the_third,
+        (Edit(Claim, "start_attempt", "self.is_suspect", "self.was_interrupted"),),
+    ),
+    Mutant(
+        "release_clears_a_suspect",
+        "A release restores the number of crashes, but forgets the second interruption.",
+        busy_queue.check_crashes_count_from_the_third,
+        (Edit(Claim, "_undo", "attempts, previous)", "attempts, b'%04d' % self.crashes)"),),
+    ),
+    Mutant(
+        "suspect_joins_a_batch",
         "A job that may crash its process is claimed together with others.",
-        busy_queue.check_interrupted_job_is_claimed_alone,
-        (Edit(claimer, "_may_share_a_batch", "not claim.was_interrupted and ", ""),),
+        busy_queue.check_suspect_is_claimed_alone,
+        (Edit(claimer, "_may_share_a_batch", "not claim.is_suspect and ", ""),),
     ),
     Mutant(
         "cancelled_batch_keeps_its_jobs",
@@ -67,7 +91,7 @@ BUSY_QUEUE = (
     ),
     Mutant(
         "uncertain_batch_interrupts_its_jobs",
-        "Claims without a response are revoked instead of released, so each job must run alone.",
+        "Claims without a response are revoked instead of released, which interrupts their jobs.",
         busy_queue.check_uncertain_claims_interrupt_no_job,
         (Edit(Claim, "_undo", "self._has_lease", "self.held"),),
     ),
@@ -89,8 +113,8 @@ BUSY_QUEUE = (
     ),
     Mutant(
         "claim_misses_a_rival",
-        "Two workers claim an interrupted job that both have read.",
-        busy_queue.check_claim_notices_a_rival_for_an_interrupted_job,
+        "Two workers claim a suspect that both have read.",
+        busy_queue.check_claim_notices_a_rival_for_a_suspect,
         (Edit(AvailableJob, "is_unchanged", "_is_unclaimed(keys),", ""),),
     ),
     Mutant(
@@ -152,9 +176,9 @@ BUSY_QUEUE = (
         (Edit(Claimer, "_adapt_batch_size", "_READ_SHARE_OF_TTL", "100"),),
     ),
     Mutant(
-        "interrupted_jobs_are_read_in_vain",
-        "A worker reads a whole batch for each interrupted job.",
-        busy_queue.check_interrupted_jobs_are_not_read_repeatedly,
+        "suspects_are_read_in_vain",
+        "A worker reads a whole batch for each suspect.",
+        busy_queue.check_suspects_are_not_read_repeatedly,
         (Edit(Claimer, "_claim_leading", "len(ordinary) < len(claims)", "False"),),
     ),
     Mutant(

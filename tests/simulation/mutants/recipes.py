@@ -253,7 +253,7 @@ RECIPES = (
         "first_interruption_uses_an_attempt",
         "A job is charged for a crash although it did not run alone.",
         FaultTest(WorkQueueWorkload, kill_clients),
-        (Edit(Claim, "acquire", "_put_crashes(0)", "_put_crashes(1)"),),
+        (Edit(Claim, "acquire", "_FIRST_CLAIM", "b'0001'"),),
     ),
     Mutant(
         "release_uses_an_attempt",

@@ -61,11 +61,11 @@ class _Scene:
         queue = self.open_queue(process, ttl)
         process.start(queue.worker(handler or self.record, concurrency=concurrency).start())
 
-    def interrupt(self, positions: slice) -> None:
-        """Mark some jobs as interrupted."""
+    def mark_suspects(self, positions: slice) -> None:
+        """Mark some jobs as interrupted twice."""
         kv = self.operator.kv
         for job in self.operator.run(kv.page("q/.jobs/", keys_only=True)).items[positions]:
-            self.operator.run(kv.put(job.key.replace(b".jobs", b".attempts"), "0000"))
+            self.operator.run(kv.put(job.key.replace(b".jobs", b".attempts"), "+000"))
 
     def count(self, prefix: str) -> int:
         return self.operator.run(self.operator.kv.count(f"{self._name}/{prefix}"))
@@ -201,11 +201,43 @@ def check_remaining_worker_is_in_order(seed: int) -> None:
         assert scene.numbers == left[:20]
 
 
-def check_interrupted_job_is_claimed_alone(seed: int) -> None:
+def check_one_crash_does_not_pause_the_queue(seed: int) -> None:
+    """The other worker keeps its slots busy, also with the jobs of the dead one."""
+    with _create_scene(seed) as scene:
+        scene.add_jobs(100)
+
+        async def handle(job: AsyncJob) -> None:
+            await scene.record(job)
+            await asyncio.sleep(2)
+
+        with ClientProcess(scene.world, "victim") as victim:
+            scene.start_worker(victim, 10, lambda _job: asyncio.sleep(60), ttl=2)
+            scene.world.run(SECOND)
+        scene.start_worker(scene.start_process("survivor"), 10, handle)
+        scene.world.run(9 * SECOND)
+        assert sorted(scene.numbers) == list(range(50))
+        assert [job.attempt for job in scene.started if job.interrupted] == [1] * 10
+
+
+def check_crashes_count_from_the_third(seed: int) -> None:
+    """Releases in between change nothing, and neither does a full store."""
+    with _create_scene(seed, quota=KIB) as scene:
+        scene.add_jobs(1, size=2 * KIB)
+        run = scene.operator.run
+        attempts = []
+        for _ in range(5):
+            run(run(scene.queue.claim()).release())
+            job = run(scene.queue.claim())
+            attempts.append(job.attempt)
+            run(job._claim.revoke())
+        assert attempts == [1, 1, 1, 2, 3]
+
+
+def check_suspect_is_claimed_alone(seed: int) -> None:
     with _create_scene(seed) as scene:
         scene.add_jobs(6)
         kv = scene.operator.kv
-        scene.interrupt(slice(2, 4))
+        scene.mark_suspects(slice(2, 4))
         claim_counts = []
 
         async def handle(job: AsyncJob) -> None:
@@ -240,12 +272,12 @@ def check_claim_notices_an_acknowledgement_since_its_read(seed: int) -> None:
         assert scene.operator.run(scene.queue.claim(timeout=0)) is None
 
 
-def check_claim_notices_a_rival_for_an_interrupted_job(seed: int) -> None:
+def check_claim_notices_a_rival_for_a_suspect(seed: int) -> None:
     """Such a rival leaves the attempts key as it is, until it starts the attempt."""
     with _create_scene(seed) as scene:
         kv = scene.operator.kv
         job_id = scene.operator.run(scene.queue.put("job"))
-        scene.operator.run(kv.put(f"q/.attempts/{job_id}", "0000"))
+        scene.operator.run(kv.put(f"q/.attempts/{job_id}", "+000"))
         _before_claim(scene.operator, lambda: kv.put(f"q/.claims/{job_id}", "rival", ttl=60))
         assert scene.operator.run(scene.queue.claim(timeout=0)) is None
 
@@ -346,10 +378,10 @@ def check_batch_lets_renewals_through(seed: int) -> None:
         assert process.engine.received_bytes < 2 * 120 * 20 * KIB
 
 
-def check_interrupted_jobs_are_not_read_repeatedly(seed: int) -> None:
+def check_suspects_are_not_read_repeatedly(seed: int) -> None:
     with _create_scene(seed) as scene:
         scene.add_jobs(40, size=20 * KIB)
-        scene.interrupt(slice(40))
+        scene.mark_suspects(slice(40))
         process = scene.start_process("worker")
         scene.start_worker(process, 40)
         scene.wait_until_drained(40)

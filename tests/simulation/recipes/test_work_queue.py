@@ -4,13 +4,16 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import pairwise
+from itertools import pairwise, product
 
 import pytest
 
 from dkv._limits import SECOND
-from dkv.client import ConditionFailed, Do, RequestError
+from dkv.client import AsyncClient, ConditionFailed, Do, RequestError
 from dkv.recipes import AsyncJob, AsyncWorkQueue
+from dkv.recipes._work_queue.claim import Claim
+from dkv.recipes._work_queue.retry_policy import RetryPolicy
+from dkv.recipes._work_queue.search import AvailableJob
 from dkv_actors.core.limits import StateLimits
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
@@ -122,23 +125,70 @@ def test_crashes_count_only_against_their_cause(
     queues = [AsyncWorkQueue(app.kv, name) for name in names]
     for value in "abcd":
         app.run(queues[0 if value == poison else -1].put(value))
-    for restart in range(4):
+    for restart in range(5):
         crashed.clear()
         with ClientProcess(world, f"worker-{restart}") as process:
             for name in names:
                 queue = AsyncWorkQueue(process.kv, name, ttl=2, max_attempts=2)
                 process.start(queue.worker(handle, concurrency=4).start())
-            if restart < 3:
+            if restart < 4:
                 world.run_until(crashed.is_set)
             else:
                 world.run(3 * SECOND)
         world.run(3 * SECOND)
-    assert runs[poison] == 3
+    assert runs[poison] == 4
     assert finished == {value: 1 for value in "abcd" if value != poison}
     assert app.run(drain(queues[0].dead_letters)) == [poison]
 
 
-def test_interrupted_job_does_not_overlap_with_others(world: World, app: ClientProcess) -> None:
+class OldClaim(Claim):
+    """Treats the attempts key as dkv 1.0.0 does."""
+
+    def __init__(self, kv: AsyncClient, job: AvailableJob, ttl: float, policy: RetryPolicy) -> None:
+        super().__init__(kv, job, ttl, policy)
+        self.is_suspect = job.attempts is not None
+        self.crashes = int(job.attempts) if job.attempts and job.attempts.isdigit() else 0
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("versions", list(product(["old", "new"], repeat=3)), ids="-".join)
+def test_queue_with_one_attempt_is_shared_with_workers_of_1_0_0(
+    world: World, app: ClientProcess, monkeypatch: pytest.MonkeyPatch, versions: tuple[str, ...]
+) -> None:
+    runs: Counter[str] = Counter()
+    finished = {}
+    crashed = asyncio.Event()
+
+    async def handle(job: AsyncJob) -> None:
+        runs[job.text] += 1
+        await asyncio.sleep(0.3)
+        if job.text == "poison":
+            crashed.set()
+        await asyncio.sleep(0.3)
+        finished[job.text] = job.attempt
+
+    queue = AsyncWorkQueue(app.kv, "q")
+    for value in ("before", "poison", "after"):
+        app.run(queue.put(value))
+    for restart, version in enumerate([*versions, versions[0]]):
+        claim_type = OldClaim if version == "old" else Claim
+        monkeypatch.setattr("dkv.recipes._work_queue.claimer.Claim", claim_type)
+        crashed.clear()
+        with ClientProcess(world, f"worker-{restart}") as process:
+            shared = AsyncWorkQueue(process.kv, "q", ttl=2, max_attempts=1)
+            process.start(shared.worker(handle, concurrency=3).start())
+            world.run_until(lambda: crashed.is_set() or len(finished) == 2)
+            world.run(SECOND // 10)
+        world.run(3 * SECOND)
+    assert runs["poison"] == (2 if versions[1] == "old" else 3)
+    assert finished == {"before": 1, "after": 1}
+    assert app.run(drain(queue.dead_letters)) == ["poison"]
+
+
+@pytest.mark.parametrize(("interruptions", "expected"), [(1, "abcdabcd"), (2, "aabbcdcd")])
+def test_job_runs_alone_after_two_interruptions(
+    world: World, app: ClientProcess, interruptions: int, expected: str
+) -> None:
     events = []
 
     async def handle(job: AsyncJob) -> None:
@@ -150,11 +200,12 @@ def test_interrupted_job_does_not_overlap_with_others(world: World, app: ClientP
     for value in "abcd":
         app.run(queue.put(value))
     first = app.run(queue.claim())
-    app.run(app.run(queue.claim())._claim.revoke())
+    for _ in range(interruptions):
+        app.run(app.run(queue.claim())._claim.revoke())
     app.run(first.release())
     app.run(queue.worker(handle, concurrency=4).start())
     world.run(SECOND)
-    assert "".join(events) == "aabbcdcd"
+    assert "".join(events) == expected
 
 
 @pytest.fixture
@@ -166,7 +217,7 @@ def short_isolation(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("names", "interrupted"), [("qq", [True, False]), ("qq", [False, True]), ("qr", [True, True])]
 )
-def test_jobs_that_wait_for_each_other_finish_after_an_interruption(
+def test_jobs_that_wait_for_each_other_finish_after_two_interruptions(
     world: World, app: ClientProcess, names: str, interrupted: list[bool]
 ) -> None:
     barrier = asyncio.Barrier(2)
@@ -174,7 +225,7 @@ def test_jobs_that_wait_for_each_other_finish_after_an_interruption(
     for name, is_interrupted in zip(names, interrupted, strict=True):
         job_id = app.run(queues[name].put("job"))
         if is_interrupted:
-            app.run(app.kv.put(f"{name}/.attempts/{job_id}", "0"))
+            app.run(app.kv.put(f"{name}/.attempts/{job_id}", "+000"))
     for queue in queues.values():
         app.run(queue.worker(lambda _job: barrier.wait(), concurrency=2).start())
     world.run(2 * SECOND)
@@ -197,7 +248,7 @@ def test_slow_job_that_crashes_is_separated_from_another_slow_job(
     queue = AsyncWorkQueue(app.kv, "q", max_attempts=3)
     for value in ("slow", "poison"):
         app.run(queue.put(value))
-    for restart in range(4):
+    for restart in range(5):
         crashed.clear()
         with ClientProcess(world, f"worker-{restart}") as process:
             worker = AsyncWorkQueue(process.kv, "q", ttl=2).worker(handle, concurrency=2)

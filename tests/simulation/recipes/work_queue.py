@@ -61,8 +61,8 @@ class WorkQueueWorkload(Workload):
         self.spawn(self.operator, self._produce(delay=0.05))
         async with await queue.claim() as job:
             await job.retry(0)
-        # This marks the job as interrupted, with fewer cancellation points than another claim.
-        await client.kv.put(f"{self.name}/.attempts/{job.token:016x}.1-retry-{job.id}", "0")
+        # This marks the job as a suspect, with fewer cancellation points than two more claims.
+        await client.kv.put(f"{self.name}/.attempts/{job.token:016x}.1-retry-{job.id}", "+000")
         async with await queue.claim() as job:
             await self._acknowledge(job)
         await self._produce(delay=0, producer=client, count=2)
@@ -147,7 +147,7 @@ class WorkQueueWorkload(Workload):
         interruptions = sum(
             change.value is None and change.lease in leases for change in self.history(self._claims)
         )
-        failures = self._retries[job.id] + max(interruptions - 1, 0)
+        failures = self._retries[job.id] + max(interruptions - 2, 0)
         assert job.attempt <= min(failures + 1, _MAX_ATTEMPTS), f"{job} after {failures} failures"
 
     def _claim_leases(self, job: AsyncJob) -> set[int]:

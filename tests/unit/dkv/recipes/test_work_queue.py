@@ -174,7 +174,7 @@ def test_stale_claim_cannot_affect_a_later_one(kv: Client, queue: WorkQueue) -> 
         stale[0].ack(Do.add("q/done"))
     stale[1].retry()
     stale[2].release()
-    assert job.attempt == 3
+    assert job.attempt == 2
     job.ack(Do.add("q/done"))
     job.ack(Do.add("q/done"))
     assert kv.get("q/done").text == "1"
@@ -197,6 +197,17 @@ def test_failed_job_is_delayed_and_moves_to_the_back(
     assert (job.id, job.text, job.attempt) == (job_id, "bad", 2)
     job.retry(0)
     assert queue.claim(timeout=0).id == job_id
+
+
+def test_attempts_key_keeps_the_format_of_1_0_0(kv: Client, queue: WorkQueue) -> None:
+    """It has four bytes, and is the number of failures if they are digits. Otherwise that is 0."""
+    queue.put("a")
+    values = []
+    for _ in range(4):
+        queue.claim()
+        revoke_claim(kv)
+        values += [item.text for item in kv.list("q/.attempts/")]
+    assert values == ["0000", "+000", "0001", "0002"]
 
 
 def test_huge_attempts_key_is_reported(kv: Client, queue: WorkQueue) -> None:
@@ -689,7 +700,7 @@ def test_forbidden_dead_letter_queue_keeps_the_job_and_stops_no_worker(
     )
     queue.put("bad")
     if crashes:
-        for _ in range(2):
+        for _ in range(3):
             queue.claim()
             revoke_claim(kv)
     else:
