@@ -27,6 +27,7 @@ from dkv.client import _txn as txn
 from dkv.client._engine import calls
 from dkv.client._engine.calls import (
     LINEARIZABLE,
+    OMITTED,
     CallSpec,
     HasId,
     Key,
@@ -70,7 +71,7 @@ class AsyncMethods(ABC):
         key: Key,
         value: Key,
         *,
-        expected: int | None = None,
+        expected: int | None = OMITTED,
         lease: HasId | int | None = None,
         ttl: float | None = None,
         ignore_lease: bool = False,
@@ -85,6 +86,7 @@ class AsyncMethods(ABC):
             key: The key. Text is encoded as UTF-8.
             value: The new value. Text is encoded as UTF-8.
             expected: Write only if the key has this `mod_revision`, or with 0, does not exist.
+                Passing None checks nothing, and is deprecated.
             lease: A lease or lease id. The key is deleted when the lease expires or is revoked.
             ttl: Delete the key after this many seconds, using a new lease that is not renewed.
             ignore_lease: Keep the key attached to its current lease.
@@ -97,6 +99,8 @@ class AsyncMethods(ABC):
             ConditionFailed: The key is not at the revision `expected`.
             Rejected: The lease does not exist, or the cluster is out of space.
         """
+        if expected is None:
+            calls.warn_of_expected_none()
         return await self._call(
             txn.put(key, value, expected, lease, ttl, ignore_lease, self._rng), timeout
         )
@@ -126,13 +130,14 @@ class AsyncMethods(ABC):
         return await self._call(calls.get(key, consistency or self.consistency, revision), timeout)
 
     async def delete(
-        self, key: Key, *, expected: int | None = None, timeout: float | None = None
+        self, key: Key, *, expected: int | None = OMITTED, timeout: float | None = None
     ) -> Deleted:
         """Delete a key if it exists.
 
         Args:
             key: The key.
             expected: Delete only if the key has this `mod_revision`.
+                Passing None checks nothing, and is deprecated.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
@@ -141,6 +146,8 @@ class AsyncMethods(ABC):
         Raises:
             ConditionFailed: The key is not at the revision `expected`.
         """
+        if expected is None:
+            calls.warn_of_expected_none()
         return await self._call(calls.delete(key, expected), timeout)
 
     async def delete_range(

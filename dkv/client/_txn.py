@@ -532,7 +532,7 @@ def put(
         return calls.put(key, value, expected)
     key = as_bytes(key)
     value = as_bytes(value)
-    calls.check_expected(expected)
+    expected = calls.check_expected(expected)
     if bool(lease) + (ttl is not None) + bool(ignore_lease) > 1:
         raise Invalid(Code.BAD_REQUEST, "specify only one of `lease`, `ttl` and `ignore_lease`")
     if ttl is None:

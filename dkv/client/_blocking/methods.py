@@ -24,6 +24,7 @@ from dkv.client import _txn as txn
 from dkv.client._engine import calls
 from dkv.client._engine.calls import (
     LINEARIZABLE,
+    OMITTED,
     CallSpec,
     HasId,
     Key,
@@ -67,7 +68,7 @@ class SyncMethods(ABC):
         key: Key,
         value: Key,
         *,
-        expected: int | None = None,
+        expected: int | None = OMITTED,
         lease: HasId | int | None = None,
         ttl: float | None = None,
         ignore_lease: bool = False,
@@ -82,6 +83,7 @@ class SyncMethods(ABC):
             key: The key. Text is encoded as UTF-8.
             value: The new value. Text is encoded as UTF-8.
             expected: Write only if the key has this `mod_revision`, or with 0, does not exist.
+                Passing None checks nothing, and is deprecated.
             lease: A lease or lease id. The key is deleted when the lease expires or is revoked.
             ttl: Delete the key after this many seconds, using a new lease that is not renewed.
             ignore_lease: Keep the key attached to its current lease.
@@ -94,6 +96,8 @@ class SyncMethods(ABC):
             ConditionFailed: The key is not at the revision `expected`.
             Rejected: The lease does not exist, or the cluster is out of space.
         """
+        if expected is None:
+            calls.warn_of_expected_none()
         return self._call(
             txn.put(key, value, expected, lease, ttl, ignore_lease, self._rng), timeout
         )
@@ -123,13 +127,14 @@ class SyncMethods(ABC):
         return self._call(calls.get(key, consistency or self.consistency, revision), timeout)
 
     def delete(
-        self, key: Key, *, expected: int | None = None, timeout: float | None = None
+        self, key: Key, *, expected: int | None = OMITTED, timeout: float | None = None
     ) -> Deleted:
         """Delete a key if it exists.
 
         Args:
             key: The key.
             expected: Delete only if the key has this `mod_revision`.
+                Passing None checks nothing, and is deprecated.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
@@ -138,6 +143,8 @@ class SyncMethods(ABC):
         Raises:
             ConditionFailed: The key is not at the revision `expected`.
         """
+        if expected is None:
+            calls.warn_of_expected_none()
         return self._call(calls.delete(key, expected), timeout)
 
     def delete_range(self, start: Key, end: Key = b"", *, timeout: float | None = None) -> int:

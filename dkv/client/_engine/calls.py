@@ -6,6 +6,7 @@ node may append fields to a result, so the parsers ignore extra fields.
 """
 
 import inspect
+import warnings
 from collections.abc import Callable, Iterable
 from functools import partial
 from numbers import Real
@@ -161,8 +162,31 @@ def check_revision(revision: int) -> None:
         raise Invalid(Code.BAD_REQUEST, f"`revision` must be at least 1, not {revision}")
 
 
+class _Omitted:
+    def __repr__(self) -> str:
+        return "OMITTED"
+
+
+# The default of `expected`, which tells a write without a condition from an accidental None. It is
+# typed as `Any` to keep its class out of the public signatures.
+OMITTED: Any = _Omitted()
+
+
+def warn_of_expected_none() -> None:
+    """Warn the caller of a public method that it has passed `expected=None`."""
+    # By default, Python shows a `DeprecationWarning` only for code in `__main__`.
+    warnings.warn(
+        "`expected=None` is deprecated, because dkv then changes the key without any check; pass 0 "
+        "if the key must not exist, or omit `expected`",
+        FutureWarning,
+        stacklevel=3,
+    )
+
+
 def check_expected(expected: int | None) -> int | None:
-    """Return the argument `expected`. Raise `TypeError` if it is neither a revision nor None."""
+    """Return the revision `expected`, or None if there is none. Raise `TypeError` if invalid."""
+    if expected is OMITTED:
+        return None
     if expected is None or type(expected) is int:
         return expected
     raise TypeError(
@@ -251,7 +275,7 @@ def put(key: Key, value: Key, expected: int | None) -> CallSpec[Written]:
     If `expected` is set, the put succeeds only if the key was last modified at that revision.
     """
     op = ops.Put(as_bytes(key), as_bytes(value), check_expected(expected))
-    last_field = "value" if expected is None else "expected"
+    last_field = "value" if op.expected is None else "expected"
     return CallSpec(encode(op, last_field), parse_written)
 
 

@@ -76,11 +76,12 @@ async def execute(kv: AsyncClient, command: JsonObject) -> JsonObject:
 
     op = command["op"]
     key = read_bytes("key") or b""
+    condition = {} if command.get("expected") is None else {"expected": command["expected"]}
     if op == "put":
-        put = await kv.put(key, read_bytes("value") or b"", expected=command.get("expected"))
+        put = await kv.put(key, read_bytes("value") or b"", **condition)
         return {"mod_revision": put.mod_revision}
     if op == "delete":
-        return {"deleted": (await kv.delete(key, expected=command.get("expected"))).count}
+        return {"deleted": (await kv.delete(key, **condition)).count}
     if op == "get":
         item = await kv.get(key)
         if item is None:

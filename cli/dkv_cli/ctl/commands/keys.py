@@ -89,10 +89,11 @@ def put(
         raise click.UsageError("--if-absent cannot be used with --if-revision")
     # The revision that the key must have. A key that does not exist has revision 0.
     expected = 0 if if_absent else if_revision
+    condition: dict[str, Any] = {} if expected is None else {"expected": expected}
     data = _read_value(value, path)
     with global_options.client() as client:
         check_value_size(client, data)
-        result = client.put(key, data, expected=expected, **lease_options)
+        result = client.put(key, data, **condition, **lease_options)
         record = {"key": key, "mod_revision": result.mod_revision, "node": result.node}
         print_result(
             global_options.output_format, record, f"{escape(key)}  revision {result.mod_revision}"
@@ -232,6 +233,8 @@ def delete(
             if not yes:
                 _confirm_deletion(client.count(key), key)
             count = client.delete_prefix(key)
+        elif if_revision is None:
+            count = client.delete(key).count
         else:
             count = client.delete(key, expected=if_revision).count
     if not count and not prefix:
