@@ -29,6 +29,10 @@ _MAX_CHARS_PER_BYTE = 6  # The worst case in JSON is an escape such as \u0000.
 
 _TRUNCATED_MESSAGE = "the export is truncated (its final checksum line is missing)"
 _MODIFIED_MESSAGE = "checksum mismatch; the export is incomplete or has been modified"
+_CONSUL_MESSAGE = (
+    "this looks like a Consul export, whose values are in Base64; convert the original export with "
+    "`jq -c '.[] | {key, value: {base64: .value}}'`"
+)
 
 
 class SizeLimits(NamedTuple):
@@ -115,6 +119,8 @@ def read_lines(
 ) -> Iterator[KeyValue | SkippedItem | ExportProblem]:
     """Parse JSON lines with the fields "key" and "value". Other fields are ignored.
 
+    Outside an export, a line in Consul's format is skipped, because its value is still encoded.
+
     Args:
         file: The input stream.
         prefix: Prepended to every key.
@@ -142,6 +148,8 @@ def read_lines(
                 yield ExportProblem(problem)
                 return
             checksum = _Checksum() if _HEADER_FIELD in fields else None
+        elif checksum is None and _is_from_consul(fields):
+            yield SkippedItem(f"line {line_number}", _CONSUL_MESSAGE)
         elif line.strip():
             if checksum is not None:
                 checksum.add([line])
@@ -166,6 +174,15 @@ def _parse_json(line: bytes) -> Any:
         return json.loads(line)
     except (ValueError, RecursionError):
         return None
+
+
+def _is_from_consul(fields: Any) -> bool:
+    """Return whether a line is an entry of `consul kv export` whose value is not yet converted."""
+    return (
+        isinstance(fields, dict)
+        and fields.keys() == {"key", "flags", "value"}
+        and isinstance(fields["value"], str)
+    )
 
 
 def _validate_boundary(checksum: _Checksum | None, fields: dict[str, Any]) -> str:

@@ -150,6 +150,32 @@ def test_output_of_list_can_be_imported() -> None:
     assert _parse_lines(line) == [KeyValue(b"a", b"\0\xff")]
 
 
+CONSUL_LINE = b'{"key": "a", "flags": 0, "value": "eA=="}'
+
+
+def test_line_from_consul_is_skipped_with_advice() -> None:
+    skipped, good = _parse_lines(CONSUL_LINE, b'{"key": "b", "value": "y"}')
+    assert isinstance(skipped, SkippedItem)
+    assert "Consul" in skipped.reason
+    assert "jq -c '.[] | {key, value: {base64: .value}}'" in skipped.reason
+    assert good == KeyValue(b"b", b"y")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        b'{"key": "a", "flags": 0, "value": "x", "owner": "ada"}',
+        b'{"key": "a", "flags": 0, "value": {"base64": "eA=="}}',
+    ],
+)
+def test_line_that_only_resembles_consul_is_imported(line: bytes) -> None:
+    assert _parse_lines(line) == [KeyValue(b"a", b"x")]
+
+
+def test_export_may_have_the_same_fields_as_consul() -> None:
+    assert _parse_lines(b'{"dkv_export": 1}', CONSUL_LINE)[0] == KeyValue(b"a", b"eA==")
+
+
 def test_overlong_line_is_hashed_without_being_kept_in_memory() -> None:
     file = io.BytesIO()
     writer = ExportWriter(file, revision=1)
