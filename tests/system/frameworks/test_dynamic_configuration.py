@@ -26,9 +26,23 @@ def project(local: Local) -> Iterator[Project]:
         yield project
 
 
-def start_gunicorn(project: Project, block: str, port: int) -> Replica:
+def start_gunicorn(project: Project, block: str, port: int, options: str = "--preload") -> Replica:
     command = project.block(block).replace("gunicorn", "python -m gunicorn")
+    command = command.replace("--preload", options)
+    if "uvicorn" in options:
+        command = command.replace("mysite.wsgi", "mysite.asgi")
     return project.start(f"{command} --bind 127.0.0.1:{port}")
+
+
+def first_body(port: int, path: str) -> str:
+    """Return the first response of a server that is starting."""
+
+    def get_body() -> str | None:
+        with suppress(ConnectionRefusedError):
+            return http_get("127.0.0.1", port, path, 60).body
+        return None
+
+    return eventually(get_body, "the server listens")
 
 
 def wait_for_body(port: int, path: str, body: str) -> None:
@@ -58,7 +72,6 @@ def test_django_under_gunicorn(project: Project) -> None:
     colour = follow_session(project, port)
 
     project.local.stop()
-    project.run("python manage.py migrate")
     for pid in re.findall(r"Booting worker with pid: (\d+)", server.output):
         os.kill(int(pid), signal.SIGKILL)
     # The new workers start during the outage, with the value that the master has followed.
@@ -73,8 +86,73 @@ def test_django_under_gunicorn(project: Project) -> None:
 
 def test_django_under_runserver(project: Project) -> None:
     (port,) = free_ports(1)
-    project.start(f"python manage.py runserver {port}")
+    project.start(f"python manage.py runserver {port}", DKVCTL_BUNDLE="web.dkvkey")
     follow_session(project, port)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--preload",
+        "--threads 4",
+        "--preload --threads 4",
+        pytest.param("-k uvicorn_worker.UvicornWorker", marks=requires("uvicorn_worker")),
+    ],
+)
+def test_django_boots_with_and_without_dkv(project: Project, options: str) -> None:
+    port, outage_port = free_ports(2)
+    server = start_gunicorn(project, "mysite.wsgi", port, options)
+    assert first_body(port, "/colour") == "green"
+    server.kill_host()
+
+    project.local.stop()
+    start_gunicorn(project, "mysite.wsgi", outage_port, options)
+    assert first_body(outage_port, "/colour") == "grey"
+    project.local.start()
+    wait_for_body(outage_port, "/colour", "green")
+    follow_session(project, outage_port)
+
+
+def test_django_commands(project: Project) -> None:
+    read = "from mysite.live import get_config; print(get_config().get('colour', 'grey'))"
+    shell = f'DKVCTL_BUNDLE=web.dkvkey python manage.py shell -c "{read}"'
+    assert "green" in project.run(shell).splitlines()
+    project.local.stop()
+    assert "grey" in project.run(shell).splitlines()
+
+    (project.directory / "web.dkvkey").unlink()
+    project.run("python manage.py migrate")
+    project.run("DKVCTL_BUNDLE=web.dkvkey python manage.py migrate")
+    assert "Ran 1 test" in project.run("python manage.py test")
+
+
+COUNT_WAITS = """
+import os
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
+
+from dkv.recipes import Cache
+from mysite.live import get_config
+
+def check():
+    with patch.object(Cache, "sync", autospec=True, side_effect=Cache.sync) as sync:
+        with ThreadPoolExecutor(4) as pool:
+            colours = set(pool.map(lambda _: get_config().get("colour", "grey"), range(8)))
+        assert colours == {"grey"}
+        assert [call.kwargs for call in sync.call_args_list] == [{"timeout": 1}]
+
+check()
+if os.fork():
+    assert os.wait()[1] == 0
+else:
+    check()
+"""
+
+
+def test_django_waits_once_in_each_process(project: Project) -> None:
+    project.local.stop()
+    (project.directory / "count_waits.py").write_text(COUNT_WAITS)
+    project.run("DKVCTL_BUNDLE=web.dkvkey python count_waits.py")
 
 
 @requires("pydantic_settings", "fastapi", "uvicorn_worker")
@@ -93,4 +171,12 @@ def test_pydantic_settings(project: Project) -> None:
     eventually(lambda: "ignores the invalid value" in server.output, "the value is rejected")
     wait_for_body(port, "/limits", limits)
     put('{"page_size": 7}')  # This overrides the environment variable.
+    wait_for_body(port, "/limits", '{"page_size":7,"uploads_per_day":100}')
+
+    server.kill_host()
+    project.local.stop()
+    (port,) = free_ports(1)
+    start_gunicorn(project, "api:app", port)
+    assert first_body(port, "/limits") == '{"page_size":50,"uploads_per_day":100}'
+    project.local.start()
     wait_for_body(port, "/limits", '{"page_size":7,"uploads_per_day":100}')
