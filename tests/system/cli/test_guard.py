@@ -1,16 +1,19 @@
-"""The guard on a system where it cannot adopt orphans, such as macOS."""
+"""The guard with a clock that the test sets, and unable to adopt orphans, as on macOS."""
 
 import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
+DEADLINE_S = 1_000
+GRACE_S = 500
 # The time is the size of the file `clock`. Each scan creates a file for every pid that it finds.
-GUARD = """
+GUARD = f"""
 import os, pathlib, sys
 from dkv._host import process_tree
 from dkv_services.supervisor import guard
@@ -26,30 +29,53 @@ process_tree.adopt_orphans = lambda: False
 guard.ProcessTree = RecordingTree
 guard.lease_clock = lambda: os.path.getsize("clock")
 os.setsid = lambda: None
-guard.Guard(os.pipe()[0], grace_s=1, deadline=1).run(["sh", "-c", sys.argv[1]])
+outcome = guard.Guard(os.pipe()[0], grace_s={GRACE_S}, deadline={DEADLINE_S}).run(sys.argv[1:])
+print("timed out" if outcome.timed_out else "finished")
 """
 # On SIGTERM, this starts a process and prints its pid. It exits at the end of its input.
 COMMAND = "trap 'sleep 200 & echo $!; cat; exit' TERM; echo; while :; do sleep 0.05; done"
 
 
-def test_process_that_starts_during_the_grace_period_is_killed(tmp_path: Path) -> None:
-    clock = tmp_path / "clock"
-    clock.touch()
+@contextmanager
+def run_guard(clock: Path, *command: str, now_s: int = 0) -> Iterator[subprocess.Popen[bytes]]:
+    clock.write_bytes(bytes(now_s))
     with subprocess.Popen(
-        [sys.executable, "-c", GUARD, COMMAND],
-        cwd=tmp_path,
+        [sys.executable, "-c", GUARD, *command],
+        cwd=clock.parent,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         start_new_session=True,
     ) as guard:
-        assert guard.stdout
         try:
-            guard.stdout.readline()
-            os.truncate(clock, 1)
-            pid = int(guard.stdout.readline())
-            wait_until((tmp_path / str(pid)).exists, "the guard to find the process")
-            os.truncate(clock, 2)
-            guard.communicate(timeout=WAIT_TIMEOUT_S)  # A survivor would keep the output open.
+            yield guard
         finally:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(guard.pid, signal.SIGKILL)
+
+
+def test_process_that_starts_during_the_grace_period_is_killed(tmp_path: Path) -> None:
+    clock = tmp_path / "clock"
+    with run_guard(clock, "sh", "-c", COMMAND) as guard:
+        assert guard.stdout
+        guard.stdout.readline()
+        os.truncate(clock, DEADLINE_S)
+        pid = int(guard.stdout.readline())
+        wait_until((tmp_path / str(pid)).exists, "the guard to find the process")
+        os.truncate(clock, DEADLINE_S + GRACE_S)
+        guard.communicate(timeout=WAIT_TIMEOUT_S)  # A survivor would keep the output open.
+
+
+def test_command_gets_no_more_time_after_a_suspension(tmp_path: Path) -> None:
+    clock = tmp_path / "clock"
+    with run_guard(clock, "sh", "-c", "trap '' TERM; echo $$; exec sleep 200") as guard:
+        assert guard.stdout
+        pid = int(guard.stdout.readline())
+        wait_until((tmp_path / str(pid)).exists, "the guard to find the command")
+        os.truncate(clock, DEADLINE_S + GRACE_S)
+        assert guard.communicate(timeout=WAIT_TIMEOUT_S)[0] == b"timed out\n"
+
+
+def test_command_does_not_start_after_the_deadline(tmp_path: Path) -> None:
+    # A real program might be killed before it leaves a trace. This one would fail to start instead.
+    with run_guard(tmp_path / "clock", "./missing", now_s=DEADLINE_S + 1) as guard:
+        assert guard.communicate(timeout=WAIT_TIMEOUT_S)[0] == b"timed out\n"
