@@ -6,9 +6,12 @@ acknowledged renewal, and relies on only 90 % of the TTL, to allow for clock dri
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Literal, Self
+
+from msgspec.structs import replace
 
 from dkv._errors import Code, LeaseLost, Rejected, RequestError, Uncertain
 from dkv._host.process_identity import current_process
@@ -29,6 +32,8 @@ _LOST_REVOKE_TIMEOUT_S = 0.5
 # asyncio's timers stop while the machine is suspended, but the lease's TTL keeps running. Sleeping
 # in short steps lets the client notice an expired lease soon after the machine resumes.
 _MAX_SLEEP_S = 1.0
+# A holder checks this often that its event loop runs, which limits the error of a reported stall.
+_CHECKS_PER_TTL = 10
 _INHERITED = "after a fork, it belongs to the parent process"
 
 
@@ -50,6 +55,25 @@ class AsyncLossEvent(asyncio.Event):
     async def wait(self) -> Literal[True]:
         """Wait until `is_set` is true."""
         return self.is_set() or await super().wait()
+
+
+class _StallMeter:
+    """Measures for how long the event loop could not run, by how late its sleeps end."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._due_at = math.inf
+        self._earlier_s = 0.0
+
+    @property
+    def total_s(self) -> float:
+        """The sum of all stalls, including the one that the caller may be causing."""
+        return self._earlier_s + max(self._clock() - self._due_at, 0.0)
+
+    def begin_sleep(self, seconds: float) -> None:
+        """Note that the previous sleep has ended, and when the next one should."""
+        self._earlier_s = self.total_s
+        self._due_at = self._clock() + seconds
 
 
 class AsyncLease:
@@ -88,6 +112,8 @@ class AsyncLease:
         self._owner_process = current_process()
         # When the last acknowledged renewal was sent.
         self._renewed_at = 0.0
+        self._stalls = _StallMeter(driver.clock)
+        self._stalls_before_renewal_s = 0.0
         # The background tasks. The list is empty unless the lease is held.
         self._tasks: list[asyncio.Task[None]] = []
         # The timers that start further tasks.
@@ -108,7 +134,11 @@ class AsyncLease:
         """Seconds for which the lease is guaranteed not to expire, or 0 if it is not held."""
         if not self._tasks or self._is_inherited:
             return 0.0
-        return max(self._renewed_at + _SAFE_TTL_FRACTION * self.ttl - self._driver.clock(), 0.0)
+        return max(self._safe_until - self._driver.clock(), 0.0)
+
+    @property
+    def _safe_until(self) -> float:
+        return self._renewed_at + _SAFE_TTL_FRACTION * self.ttl
 
     def check(self) -> None:
         """Check that the lease is held, without contacting the cluster.
@@ -117,8 +147,21 @@ class AsyncLease:
             LeaseLost: The lease is not held.
         """
         if not self.remaining:
-            reason = _INHERITED if self._is_inherited else self._not_held_reason
+            reason = _INHERITED if self._is_inherited else self._explain(self._not_held_reason)
             raise LeaseLost(f"lease {self.id:x} is not held: {reason}")
+
+    def _explain(self, symptom: str) -> str:
+        """Return why the lease is not held: a stall of this process, or else `symptom`."""
+        overdue_s = self._driver.clock() - self._safe_until
+        stalled_s = self._stalls.total_s - self._stalls_before_renewal_s
+        # Only a stall before the loss can be its cause, and only if it has cost a whole renewal.
+        if not self._tasks or overdue_s < 0 or stalled_s - overdue_s < self.ttl / _RENEWALS_PER_TTL:
+            return symptom
+        return (
+            f"it was not renewed in time, because this process was blocked or paused for at least "
+            f"{stalled_s:.1f}s; use a TTL above {self.ttl:g}s, or avoid calls that hold the GIL or "
+            "block the event loop (see `asyncio.to_thread`)"
+        )
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
@@ -127,12 +170,14 @@ class AsyncLease:
         if self._is_inherited:
             self.check()  # All children would otherwise grant the same id.
         if not self._exists:
+            self._cleanups = []  # Those of an earlier attempt concern another id.
             try:
                 await self._grant()
-            except asyncio.CancelledError:
+            except (asyncio.CancelledError, Uncertain):
                 self._start_revoke()
                 # A later grant must not reuse the id that is being revoked.
                 self.id = generate_lease_id(self._driver.rng)
+                self._exists = False
                 raise
         elif not self._tasks and not self.lost.is_set():
             await self._start_renewing(float("-inf"))
@@ -170,7 +215,11 @@ class AsyncLease:
                 self._send_revocation(was_held)
 
     def _send_revocation(self, was_held: bool) -> None:
-        self._cleanups = [self._driver.start_cleanup(calls.lease_revoke(self.id))]
+        self._cleanups = [self._start_cleanup(calls.lease_revoke(self.id))]
+
+    def _start_cleanup(self, request: calls.CallSpec[Any]) -> asyncio.Future[Any]:
+        # It may spend one timeout behind an abandoned write, such as the grant (`session.py`).
+        return self._driver.start_cleanup(replace(request, timeout=2 * self._driver.timeout))
 
     def _pending_cleanups(self) -> list[asyncio.Future[Any]]:
         loop = asyncio.get_running_loop()
@@ -184,7 +233,7 @@ class AsyncLease:
         if self.lost.is_set():
             timeout = _LOST_REVOKE_TIMEOUT_S
         while futures := self._pending_cleanups():
-            _done, timed_out = await asyncio.wait(futures, timeout=timeout)
+            _done, timed_out = await asyncio.wait(futures, timeout=timeout or self._driver.timeout)
             if timed_out:
                 return
 
@@ -209,6 +258,8 @@ class AsyncLease:
         self._driver.leases[self] = self._mark_lost
         self._run_while_held(self._renew())
         self._run_later(RETRY_DELAY_S, self._wait_for_expiry)
+        self._stalls.begin_sleep(RETRY_DELAY_S)
+        self._stalls_before_renewal_s = self._stalls.total_s
 
     async def _renew_until_timely(self) -> float:
         """Renew until that takes at most half of the TTL. Return the time of the last request."""
@@ -256,6 +307,7 @@ class AsyncLease:
             due_at = ((self._renewed_at + RETRY_DELAY_S) // period + 1) * period
             await asyncio.sleep(min(max(due_at - clock(), RETRY_DELAY_S), _MAX_SLEEP_S))
             sent_at = clock()
+            stalled_s = self._stalls.total_s
             if not self.remaining:
                 return
             if sent_at < due_at - RETRY_DELAY_S:
@@ -266,6 +318,7 @@ class AsyncLease:
                 elif self.remaining:
                     # A late acknowledgement must not revive a lease that already counted as lost.
                     self._renewed_at = sent_at
+                    self._stalls_before_renewal_s = stalled_s
             except RequestError as error:
                 self._not_held_reason = f"it was not renewed in time ({error})"
                 if error.code is Code.DENIED:
@@ -276,10 +329,13 @@ class AsyncLease:
 
     async def _wait_for_expiry(self) -> None:
         while remaining := self.remaining:
-            await asyncio.sleep(min(remaining + 0.001, _MAX_SLEEP_S))
+            seconds = min(remaining + 0.001, self.ttl / _CHECKS_PER_TTL, _MAX_SLEEP_S)
+            self._stalls.begin_sleep(seconds)
+            await asyncio.sleep(seconds)
 
     def _mark_lost(self, reason: str, log_level: int = WARNING) -> None:
         if self._tasks:
+            reason = self._explain(reason)
             self._stop(reason)
             self.lost.set()
             subject = (

@@ -3,6 +3,10 @@
 A client has at most one session, and the cluster executes each of its sequence numbers only once.
 The cluster must remember a write's response until the client has received it, so the number and
 size of in-flight writes are limited to a window.
+
+Writes in flight may execute in any order. If a caller stops waiting for one, its next write, such
+as a cleanup, could therefore overtake it. New writes wait until the window has passed the abandoned
+one. They then announce a higher `lowest_sequence`, after which the cluster rejects it as stale.
 """
 
 from dkv._limits import CLIENT_WINDOW_BYTES, SEQUENCE_WINDOW
@@ -21,6 +25,7 @@ class SessionSequence:
         # Maps the first sequence number of each in-flight message to its size, in ascending order.
         self._in_flight: dict[int, int] = {}
         self._in_flight_bytes = 0
+        self._last_abandoned = 0
         self._last_used_us = 0
         self._ttl_us = 0
 
@@ -30,6 +35,7 @@ class SessionSequence:
         self._ttl_us = ttl_us
         self._last_used_us = now_us
         self._next_sequence = 1
+        self._last_abandoned = 0
         self._in_flight.clear()
         self._in_flight_bytes = 0
 
@@ -56,10 +62,13 @@ class SessionSequence:
             size: The total size of the writes, in bytes.
 
         Returns:
-            The first sequence number, or 0 if the window is full.
+            The first sequence number, or 0 if the window is full or includes an abandoned write.
         """
         first_sequence = self._next_sequence
-        if first_sequence + count - self.lowest_sequence > SEQUENCE_WINDOW:
+        lowest_sequence = self.lowest_sequence
+        if lowest_sequence <= self._last_abandoned:
+            return 0
+        if first_sequence + count - lowest_sequence > SEQUENCE_WINDOW:
             return 0
         if self._in_flight and self._in_flight_bytes + size > CLIENT_WINDOW_BYTES:
             return 0
@@ -68,6 +77,10 @@ class SessionSequence:
         self._in_flight_bytes += size
         self._last_used_us = now_us
         return first_sequence
+
+    def abandon(self, first_sequence: int) -> None:
+        """Keep new writes from overtaking a message for which a caller no longer waits."""
+        self._last_abandoned = max(self._last_abandoned, first_sequence)
 
     def release(self, first_sequence: int) -> None:
         """Remove the message that starts at sequence number `first_sequence` from the window."""

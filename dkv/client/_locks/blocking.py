@@ -17,7 +17,7 @@ from dkv.client._locks.misuse import NotAPermit
 from dkv.client._txn import Compare
 
 if TYPE_CHECKING:
-    from dkv.client._locks.lock import AsyncElection, AsyncLock
+    from dkv.client._locks.lock import AsyncElection, AsyncLeaderChanges, AsyncLock
     from dkv.client._locks.lock_permit import AsyncLeaderPermit
     from dkv.client._locks.permit import AsyncBaseLock, AsyncPermit
 
@@ -324,9 +324,26 @@ class Election:
     def observe(self) -> Iterator[Item | None]:
         """Follow changes of the leader and of its value.
 
-        Yields:
-            The result of `leader`, first immediately and then after each change.
+        Returns:
+            An iterator over the result of `leader`, first immediately and then after each change.
+            It continues after an interrupted wait, until you call its `close`.
         """
-        changes = self._inner.observe()
-        while True:
-            yield self._background.run(changes.__anext__)
+        return _LeaderChanges(self._background, self._inner._observe())
+
+
+class _LeaderChanges(Iterator[Item | None]):
+    """The result of `observe`. Unlike a generator, it is not finished by a signal's exception."""
+
+    def __init__(self, background: _Runner, inner: "AsyncLeaderChanges") -> None:
+        self._background = background
+        self._inner = inner
+
+    def __next__(self) -> Item | None:
+        if not self._background.run(self._inner.wait):
+            raise StopIteration
+        # The leader is taken on this thread, so that an interruption cannot lose it.
+        return self._inner.pending.popleft()
+
+    def close(self) -> None:
+        """Stop the iteration."""
+        self._background.run_cleanup(self._inner.aclose)

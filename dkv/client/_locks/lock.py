@@ -5,6 +5,7 @@
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import TypeVar
@@ -18,6 +19,7 @@ from dkv.client._locks.lease import LockSpec
 from dkv.client._locks.lock_permit import AsyncLeaderPermit, LockPermit
 from dkv.client._locks.permit import AsyncBaseLock, AsyncPermit, wait_seconds
 from dkv.client._locks.queue import LockQueue
+from dkv.client._results import Event
 from dkv.client._tracing import trace_acquisition
 from dkv.client._watch import RETRY_DELAY_S, AsyncWatch
 
@@ -177,38 +179,70 @@ class AsyncElection:
         """
         return await LockQueue(self._spec.kv, self._spec.name, timeout).first()
 
-    async def observe(self) -> AsyncIterator[Item | None]:
+    def observe(self) -> AsyncIterator[Item | None]:
         """Follow changes of the leader and of its value.
 
-        Yields:
-            The result of `leader`, first immediately and then after each change.
+        Returns:
+            An iterator over the result of `leader`, first immediately and then after each change.
+            It continues after a cancelled wait, until you call its `aclose`.
         """
-        items: dict[bytes, Item] = {}
-        last_head: list[Item] | None = None
-        spec = self._spec
-        events = AsyncWatch(
+        return self._observe()
+
+    def _observe(self) -> "AsyncLeaderChanges":
+        return AsyncLeaderChanges(self._spec)
+
+
+class AsyncLeaderChanges(AsyncIterator[Item | None]):
+    """The result of `observe`. Unlike a generator, it is not finished by a cancellation.
+
+    Attributes:
+        pending: The leaders that the application has not seen yet.
+    """
+
+    def __init__(self, spec: LockSpec) -> None:
+        self.pending: deque[Item | None] = deque()
+        self._name = spec.name
+        self._watch = AsyncWatch(
             spec.kv, spec.polls, prefix=spec.name + b"/", initial=True, progress=True
         )
-        async with events:
-            async for event in events:
-                if event.kind == "reset":
-                    items.clear()
-                elif event.kind == "put":
-                    items[event.key] = Item(
-                        key=event.key,
-                        value=event.value,
-                        mod_revision=event.mod_revision,
-                        create_revision=event.create_revision,
-                        version=event.version,
-                        author=event.author,
-                        timestamp_ms=event.timestamp_ms,
-                        lease=event.lease,
-                    )
-                elif event.kind == "delete":
-                    del items[event.key]
-                if not event.last:  # The revision, or the initial listing, is still incomplete.
-                    continue
-                head = sort_contenders(spec.name, items.values())[:1]
-                if head != last_head:
-                    last_head = head
-                    yield head[0] if head else None
+        self._items: dict[bytes, Item] = {}
+        self._last_head: list[Item] | None = None
+
+    async def __anext__(self) -> Item | None:
+        if not await self.wait():
+            raise StopAsyncIteration
+        return self.pending.popleft()
+
+    async def aclose(self) -> None:
+        """Stop the iteration."""
+        await self._watch.close()
+        self.pending.clear()
+
+    async def wait(self) -> bool:
+        """Return True once a leader is `pending`, or False if the iterator is closed."""
+        while not self.pending and (event := await self._watch.next()):
+            self._apply(event)
+        return bool(self.pending)
+
+    def _apply(self, event: Event) -> None:
+        if event.kind == "reset":
+            self._items.clear()
+        elif event.kind == "put":
+            self._items[event.key] = Item(
+                key=event.key,
+                value=event.value,
+                mod_revision=event.mod_revision,
+                create_revision=event.create_revision,
+                version=event.version,
+                author=event.author,
+                timestamp_ms=event.timestamp_ms,
+                lease=event.lease,
+            )
+        elif event.kind == "delete":
+            del self._items[event.key]
+        if not event.last:  # The revision, or the initial listing, is still incomplete.
+            return
+        head = sort_contenders(self._name, self._items.values())[:1]
+        if head != self._last_head:
+            self._last_head = head
+            self.pending.append(head[0] if head else None)

@@ -154,9 +154,10 @@ class AsyncJob(BaseJob):
             await self.release()
             raise
         if not self._is_acknowledged:
+            reason = self._describe_loss()
             await self.release()
             raise LeaseLost(
-                f"cannot acknowledge {self._description}: its claim has expired or was released; "
+                f"cannot acknowledge {self._description}: {reason}; "
                 "leave the job to the next worker"
             )
         self._claim.mark_acknowledged()
@@ -321,6 +322,13 @@ class AsyncJob(BaseJob):
             if event.mod_revision <= revision:
                 return True if event.mod_revision == revision else None
         return None
+
+    def _describe_loss(self) -> str:
+        try:
+            self._claim.lease.check()
+        except LeaseLost as loss:
+            return f"its claim has expired or was released ({loss})"
+        return "its claim has expired or was released"
 
     def _unknown_outcome(self) -> Uncertain:
         message = (
