@@ -10,10 +10,13 @@ because gevent does not patch it.
 """
 
 import _socket
+import codecs
+import os
 import threading
 import time
-from collections.abc import Callable, Mapping
-from contextlib import closing
+from _thread import RLock
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from typing import NamedTuple, TypeVar
 
 from dkv._errors import Misconfigured
@@ -23,12 +26,60 @@ from dkv._ids import Address, parse_address
 _LOOKUP_TIMEOUT_S = 3.0
 _FIRST_CONNECT_TIMEOUT_S = 0.25  # For a quick first pass over a host's IP addresses.
 _CONNECT_TIMEOUT_S = 2.0
+# A lookup that takes longer is waiting for a name server, during which a fork is harmless.
+_MAX_FORK_DELAY_S = 0.25
 _LOOKUP_TIMEOUT_ERROR = "DNS lookup timed out"
 _CONNECT_TIMEOUT_ERROR = "connection timed out"
 
 LookUp = Callable[[Address], tuple[str, ...]]  # The signature of `look_up`.
 _Task = Callable[[], None]
 T = TypeVar("T")
+
+# The first lookup would import this codec on its own thread. A child that is forked at that moment,
+# as after `start(wait=False)`, would inherit half a module, and could never resolve a name.
+codecs.lookup("idna")
+
+
+class _ForkGuard:
+    """Keeps forks and lookups apart. gevent does not patch its kind of lock.
+
+    glibc holds internal locks during parts of `getaddrinfo`. If a child inherits one, all its
+    lookups hang forever, including the application's own.
+    """
+
+    def __init__(self) -> None:
+        self._reset()
+        if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+            os.register_at_fork(
+                before=self._pause, after_in_parent=self._resume, after_in_child=self._reset
+            )
+
+    @contextmanager
+    def lookup(self) -> Iterator[None]:
+        """Enclose a call of `getaddrinfo`."""
+        running = RLock()
+        with running:
+            with self._gate:
+                self._deadlines_s[running] = time.monotonic() + _MAX_FORK_DELAY_S
+            try:
+                yield
+            finally:
+                del self._deadlines_s[running]
+
+    def _pause(self) -> None:
+        self._gate.acquire()
+        for running, deadline_s in self._deadlines_s.copy().items():
+            running.acquire(timeout=max(deadline_s - time.monotonic(), 0))
+
+    def _resume(self) -> None:
+        self._gate.release()
+
+    def _reset(self) -> None:
+        self._gate = RLock()
+        self._deadlines_s: dict[RLock, float] = {}
+
+
+_fork_guard = _ForkGuard()
 
 
 class Resolution(NamedTuple):
@@ -49,8 +100,10 @@ def look_up(address: Address) -> tuple[str, ...]:
     Raises:
         OSError: The host cannot be resolved.
     """
+    with _fork_guard.lookup():
+        results = _socket.getaddrinfo(address.host, address.port, 0, _socket.SOCK_STREAM)
     ips = []
-    for *_, sockaddr in _socket.getaddrinfo(address.host, address.port, 0, _socket.SOCK_STREAM):
+    for *_, sockaddr in results:
         host = str(sockaddr[0])
         scope_id = sockaddr[3] if len(sockaddr) == 4 else 0
         if scope_id and "%" not in host:
