@@ -125,7 +125,9 @@ class AsyncBackgroundRecipe(ABC):
         self._task: asyncio.Task[None] | None = None
         self._owner_process = current_process()
         self._runner: BackgroundRunner | None = None
+        # Whether `start` no longer waits. From then on, errors are logged instead of raised.
         self._is_ready = False
+        self._was_started_without_waiting = False
         self._is_closed = False
         self._error: BaseException | None = None
         self._changed = asyncio.Event()
@@ -159,10 +161,14 @@ class AsyncBackgroundRecipe(ABC):
         """The error that stopped the recipe, such as `Invalid`, or None."""
         return self._error
 
-    async def start(self) -> Self:
+    async def start(self, *, wait: bool = True) -> Self:
         """Start the recipe and wait until it is ready, as `async with` does.
 
         If this fails or is cancelled, nothing keeps running, and you can call it again.
+
+        Args:
+            wait: If false, return at once, even if the cluster is down. The recipe then retries
+                its first requests in the background, and logs why they fail.
 
         Returns:
             The recipe.
@@ -176,9 +182,11 @@ class AsyncBackgroundRecipe(ABC):
             raise Invalid(
                 Code.BAD_REQUEST, f"{self._description} is already running; start it only once"
             )
-        self._is_ready = False
+        self._is_ready = not wait
+        self._was_started_without_waiting = not wait
         self._start_task()
         try:
+            await asyncio.sleep(0)  # Even without `wait`, let the task set up its state.
             await self._wait_until(lambda: self._is_ready)
         except asyncio.CancelledError:
             await self.close()
@@ -224,6 +232,8 @@ class AsyncBackgroundRecipe(ABC):
             raise self._error
 
     async def __aenter__(self) -> Self:
+        if self._was_started_without_waiting and self.running:
+            return self
         return await self.start()
 
     async def __aexit__(self, error_type: object, *_error: object) -> None:

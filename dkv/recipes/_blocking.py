@@ -121,10 +121,14 @@ class BackgroundRecipe(Generic[InnerT]):
         """The error that stopped the recipe, such as `Invalid`, or None."""
         return self._inner.error
 
-    def start(self) -> Self:
+    def start(self, *, wait: bool = True) -> Self:
         """Start the recipe and wait until it is ready, as `with` does.
 
         If this fails or is interrupted, nothing keeps running, and you can call it again.
+
+        Args:
+            wait: If false, return at once, even if the cluster is down. The recipe then retries
+                its first requests in the background, and logs why they fail.
 
         Returns:
             The recipe.
@@ -134,7 +138,7 @@ class BackgroundRecipe(Generic[InnerT]):
             RequestError: The first requests failed, or the client is closed.
         """
         with undo_on_interrupt(self._background, self._inner.close):
-            self._background.run(self._inner.start)
+            self._background.run(partial(self._inner.start, wait=wait))
         return self
 
     def close(self) -> None:
@@ -156,6 +160,8 @@ class BackgroundRecipe(Generic[InnerT]):
             raise self.error
 
     def __enter__(self) -> Self:
+        if self._inner._was_started_without_waiting and self.running:
+            return self
         return self.start()
 
     def __exit__(self, error_type: object, *_error: object) -> None:

@@ -32,12 +32,22 @@ from collections.abc import (
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Generic, Self, overload
 
 from dkv import lowlevel
 from dkv._host.process_identity import ProcessIdentity, current_process
 from dkv._missing_attribute import MissingAttribute
-from dkv.client import AsyncClient, AsyncWatch, Client, Code, Compacted, Event, Invalid, Rejected
+from dkv.client import (
+    AsyncClient,
+    AsyncWatch,
+    Client,
+    Code,
+    Compacted,
+    Event,
+    Invalid,
+    Rejected,
+    Unavailable,
+)
 from dkv.recipes._base import (
     CURABLE_ERRORS,
     RETRY_DELAY_S,
@@ -74,6 +84,7 @@ else:
 
     # Python supports `default` at run time only since 3.13.
     T = TypeVar("T")
+DefaultT = TypeVar("DefaultT")
 
 # Several rounds fit into `stale_after`, so that a leader election does not make the cache stale.
 _ROUNDS_PER_PERIOD = 3
@@ -126,6 +137,52 @@ class _Round:
     revision: int
 
 
+@dataclass(frozen=True)
+class _NumberedSnapshot(Generic[T]):
+    change_count: int
+    snapshot: CacheSnapshot[T]
+
+
+@dataclass(eq=False, repr=False)
+class _AsyncSnapshots(AsyncIterator[CacheSnapshot[T]]):
+    """The result of `snapshots`. Unlike a generator, it is not finished by a cancellation."""
+
+    _wait_for_next: Callable[[int], Awaitable[_NumberedSnapshot[T] | None]]
+    _seen_count: int = 0
+    _is_closed: bool = False
+
+    async def __anext__(self) -> CacheSnapshot[T]:
+        if self._is_closed or not (latest := await self._wait_for_next(self._seen_count)):
+            await self.aclose()
+            raise StopAsyncIteration
+        self._seen_count = latest.change_count
+        return latest.snapshot
+
+    async def aclose(self) -> None:
+        """Stop the iteration."""
+        self._is_closed = True
+
+
+@dataclass(eq=False, repr=False)
+class _Snapshots(Iterator[CacheSnapshot[T]]):
+    """The result of `snapshots`. Unlike a generator, it is not finished by a signal's exception."""
+
+    _wait_for_next: Callable[[int], _NumberedSnapshot[T] | None]
+    _seen_count: int = 0
+    _is_closed: bool = False
+
+    def __next__(self) -> CacheSnapshot[T]:
+        if self._is_closed or not (latest := self._wait_for_next(self._seen_count)):
+            self.close()
+            raise StopIteration
+        self._seen_count = latest.change_count
+        return latest.snapshot
+
+    def close(self) -> None:
+        """Stop the iteration."""
+        self._is_closed = True
+
+
 class _LiveMapping(Mapping[str, T]):
     """A mapping that serves each read, including a whole iteration, from one snapshot."""
 
@@ -149,6 +206,25 @@ class _LiveMapping(Mapping[str, T]):
 
     def __len__(self) -> int:
         return len(self.snapshot())
+
+    @overload
+    def get(self, key: str) -> T | None: ...
+    @overload
+    def get(self, key: str, default: T | DefaultT) -> T | DefaultT: ...
+    def get(self, key: str, default: object = None) -> object:
+        """Look up a key. This is the only read that works before the cache has loaded.
+
+        Args:
+            key: The text after the prefix.
+            default: The result if the key does not exist, or the cache has not loaded yet.
+
+        Returns:
+            The decoded value, or `default`.
+        """
+        try:
+            return self[key]
+        except (KeyError, Unavailable):
+            return default
 
     def keys(self) -> KeysView[str]:
         """Return the keys of the current snapshot."""
@@ -237,7 +313,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
 
     @property
     def stale(self) -> bool:
-        """Whether the cache has stopped, must reload, or may lag by more than `stale_after`."""
+        """Whether the cache has stopped, must load its keys, or may lag by over `stale_after`."""
         return not self.running or self._age(self._confirmed) >= self._stale_after
 
     @property
@@ -246,10 +322,14 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         state = self._read_state()
         return CacheSnapshot(state.errors, state.revision)
 
-    async def start(self) -> Self:
+    async def start(self, *, wait: bool = True) -> Self:
         """Load the keys and begin to follow them, as `async with` does.
 
         If this fails or is cancelled, nothing keeps running, and you can call it again.
+
+        Args:
+            wait: If false, return at once, even if the cluster is down. The cache then retries
+                its first requests in the background, and logs why they fail.
 
         Returns:
             The cache.
@@ -262,7 +342,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         if self._is_inherited or self._is_resumed:
             self._is_resumed = False
             await self.close()
-        return await super().start()
+        return await super().start(wait=wait)
 
     def snapshot(self) -> CacheSnapshot[T]:
         """Get the current contents in constant time, to read several keys at one revision.
@@ -273,6 +353,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         Raises:
             Invalid: The cache has never been started, or must resume after a fork but the caller
                 is not in an event loop.
+            Unavailable: It was started without waiting, and has not loaded yet.
         """
         state = self._read_state()
         return CacheSnapshot(state.values, state.revision)
@@ -310,24 +391,26 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         Raises:
             Rejected: The cache has stopped.
         """
+        self._check_can_load()
         return await self._wait_until(
-            lambda: self._loaded_state().revision >= revision and not self._has_lost_writes, timeout
+            lambda: self._state and self._state.revision >= revision and not self._has_lost_writes,
+            timeout,
         )
 
-    async def snapshots(self) -> AsyncIterator[CacheSnapshot[T]]:
+    def snapshots(self) -> AsyncIterator[CacheSnapshot[T]]:
         """Follow the contents until the cache is closed.
 
-        Yields:
-            A snapshot at once, and then after each change. A slow consumer skips to the latest.
-
-        Raises:
-            Rejected: An error has stopped the cache.
+        Returns:
+            An iterator that gives a snapshot as soon as the cache has loaded, and then after each
+            change. A slow consumer skips to the latest. It continues after a cancelled wait, until
+            you call its `aclose`. If an error stops the cache, it raises that error.
         """
-        while True:
-            seen_count = self._change_count
-            yield self.snapshot()
-            if not await self._wait_for_change(seen_count):
-                return
+        return _AsyncSnapshots(self._next_snapshot)
+
+    async def _next_snapshot(self, seen_count: int) -> _NumberedSnapshot[T] | None:
+        if (seen_count or self._is_loading) and not await self._wait_for_change(seen_count):
+            return None
+        return _NumberedSnapshot(self._change_count, self.snapshot())
 
     async def _wait_for_change(self, seen_count: int) -> bool:
         """Return True after a further change, or False if the cache is closed first."""
@@ -336,21 +419,36 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             raise self._error
         return self.running
 
+    @property
+    def _is_loading(self) -> bool:
+        """Whether the cache was started without waiting, and has no contents yet."""
+        return self._is_ready and self._state is None
+
     def _read_state(self) -> CacheState[T]:
         """Return the state for a read by the application, which is never stale without a log."""
         # `_monitor_staleness` cannot report that its own task or event loop has stopped.
         if self._is_ready and self.stale:
             self._check_not_inherited()
-            self._log_staleness(is_stale=True)
+            if self._confirmed.number or not self.running:  # The first load may take a moment.
+                self._log_staleness(is_stale=True)
         return self._loaded_state()
 
     def _loaded_state(self) -> CacheState[T]:
         if self._state is None:
+            self._check_can_load()
+            raise Unavailable(
+                Code.CONNECTION_LOST,
+                f"{self._description} has not loaded yet; wait for it with `sync`, or use "
+                "`get(key, default)`",
+            )
+        return self._state
+
+    def _check_can_load(self) -> None:
+        if self._state is None and not self._is_ready:
             raise Invalid(
                 Code.BAD_REQUEST,
                 f"{self._description} is not loaded; use it in a `with` block or call `start`",
             )
-        return self._state
 
     def _age(self, round_: _Round) -> float:
         return lowlevel.current_time(self._kv) - round_.started_at
@@ -359,7 +457,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     def _resume(self) -> None:
         lowlevel.claim_loop(self._kv)
         self._is_resumed = True
-        self._is_catching_up = True
+        self._is_catching_up = not self._is_loading
         try:
             self._start_task()
         except Rejected:  # The client is closed.
@@ -371,10 +469,12 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
 
     async def _catch_up(self) -> None:
         """Resume after a fork, and wait for a limited time until the cache is current."""
-        timeout = min(self._stale_after, self._kv.timeout)
-        await self._wait_until(lambda: not self.running or not self._is_catching_up, timeout)
+        await self._wait_briefly(lambda: not self.running or not self._is_catching_up)
         self._is_catching_up = False
         self._notify()
+
+    async def _wait_briefly(self, condition: Callable[[], object]) -> None:
+        await self._wait_until(condition, min(self._stale_after, self._kv.timeout))
 
     # -- following the store ---------------------------------------------------------------------
     async def _run(self) -> None:
@@ -498,7 +598,11 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     # -- reporting -------------------------------------------------------------------------------
     async def _monitor_staleness(self) -> None:
         await self._wait_until(lambda: self._is_ready)
-        await self._catch_up()
+        if self._is_catching_up:
+            await self._catch_up()
+        else:
+            # A start without waiting is no reason for an alarm, unless the load fails to follow.
+            await self._wait_briefly(lambda: self._confirmed.number)
         while True:
             fresh_for = self._stale_after - self._age(self._confirmed)
             timeout = None if self._is_reported_stale else min(fresh_for + 0.001, _MAX_SLEEP_S)
@@ -516,16 +620,16 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         if is_stale == self._is_logged_stale:
             return
         self._is_logged_stale = is_stale
-        revision = self._loaded_state().revision
+        contents = (
+            f"revision {self._state.revision}" if self._state else "only the defaults of `get`"
+        )
         if is_stale:
             reason = (
                 "" if self.running else ", because it, its client or its event loop has stopped"
             )
-            logger.warning(
-                "%s is stale%s; it serves revision %d", self._description, reason, revision
-            )
+            logger.warning("%s is stale%s; it serves %s", self._description, reason, contents)
         else:
-            logger.info("%s is up to date again at revision %d", self._description, revision)
+            logger.info("%s is up to date again at %s", self._description, contents)
 
     async def _report_failure(self, failure: DecodeFailure) -> None:
         # Log only the error's type, because the messages of pydantic and `int` quote their input.
@@ -566,8 +670,11 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
     `on_change` and `on_error` have returned, so they must not wait for it, as `sync` does. An
     exception in a callback is logged, and the cache continues.
 
-    In a forked child, its first use resumes it. Reads then wait until it has caught up, for at most
-    `stale_after` or the client's timeout, whichever is shorter.
+    After `start(wait=False)`, the cache is stale until it has loaded. Meanwhile, `get` returns its
+    default, and other reads raise `Unavailable`.
+
+    In a forked child, its first use resumes it. If it had loaded, reads then wait until it has
+    caught up, for at most `stale_after` or the client's timeout, whichever is shorter.
 
     Args:
         kv: The client, which needs read access to the prefix.
@@ -576,7 +683,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         decode: A callable that converts a value's bytes, or a pydantic model for JSON values. If it
             raises, the key keeps its last valid value, or is absent if it has none. Readers share
             the result, and must not modify it.
-        on_change: Called with a `CacheChange` for the initial contents, before `start` returns,
+        on_change: Called with a `CacheChange` for the initial contents, for which `start` waits,
             and then whenever they change. Revisions that arrive together cause one call.
         on_error: Called with the key and the exception if `decode` raises.
         on_stale: Called with True when the cache becomes stale, and with False when it recovers.
@@ -635,7 +742,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
 
     @property
     def stale(self) -> bool:
-        """Whether the cache has stopped, must reload, or may lag by more than `stale_after`."""
+        """Whether the cache has stopped, must load its keys, or may lag by over `stale_after`."""
         self._resume_after_fork()
         return self._inner.stale
 
@@ -653,6 +760,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
 
         Raises:
             Invalid: The cache has never been started.
+            Unavailable: It was started without waiting, and has not loaded yet.
         """
         self._resume_after_fork()
         return self._inner.snapshot()
@@ -690,19 +798,24 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
     def snapshots(self) -> Iterator[CacheSnapshot[T]]:
         """Follow the contents until the cache is closed.
 
-        Yields:
-            A snapshot at once, and then after each change. A slow consumer skips to the latest.
-
-        Raises:
-            Rejected: An error has stopped the cache.
+        Returns:
+            An iterator that gives a snapshot as soon as the cache has loaded, and then after each
+            change. A slow consumer skips to the latest. It continues after an interrupted wait,
+            until you call its `close`. If an error stops the cache, it raises that error.
         """
-        is_running = True
-        while is_running:
-            seen_count = self._inner._change_count
-            yield self.snapshot()
-            is_running = False
-            # Closing the client is a normal way to stop.
-            with suppress(Rejected):
-                is_running = self._background.run(self._inner._wait_for_change, seen_count)
+        return _Snapshots(self._next_snapshot)
+
+    def _next_snapshot(self, seen_count: int) -> _NumberedSnapshot[T] | None:
+        if (seen_count or self._inner._is_loading) and not self._wait_for_change(seen_count):
+            return None
+        # Count first, so that a concurrent change is at worst delivered twice.
+        return _NumberedSnapshot(self._inner._change_count, self.snapshot())
+
+    def _wait_for_change(self, seen_count: int) -> bool:
+        self._resume_after_fork()
+        # Closing the client is a normal way to stop.
+        with suppress(Rejected):
+            return self._background.run(self._inner._wait_for_change, seen_count)
         if self.error is not None:
             raise self.error
+        return False

@@ -157,12 +157,17 @@ class AsyncLeaderTask(AsyncBackgroundRecipe):
         """Whether this process is the leader."""
         return self._permit is not None and self._permit.remaining > 0
 
-    async def run(self) -> None:
+    async def run(self, *, wait: bool = True) -> None:
         """Run the task in the foreground, until it is closed or the caller is cancelled.
+
+        Args:
+            wait: As for `start`. If false, the task also outlasts an outage at its start.
 
         Raises:
             RequestError: The first request failed, or an error such as `Invalid` stopped the task.
         """
+        if not wait and not self.running:
+            await self.start(wait=False)
         async with self:
             await self.wait_closed()
 
@@ -171,9 +176,10 @@ class AsyncLeaderTask(AsyncBackgroundRecipe):
         return self._cancelled_run is asyncio.current_task()
 
     async def _run(self) -> None:
-        # This read lets `start` report a wrong endpoint or a missing permission.
-        await self._election.leader()
-        self._set_ready()
+        if not self._is_ready:
+            # This read lets `start` report a wrong endpoint or a missing permission.
+            await self._election.leader()
+            self._set_ready()
         while True:
             self._permit = await self._campaign()
             delay = await self._lead(self._permit)
@@ -286,12 +292,17 @@ class LeaderTask(BackgroundRecipe[AsyncLeaderTask]):
         """Whether this process is the leader."""
         return self._inner.is_leader
 
-    def run(self) -> None:
+    def run(self, *, wait: bool = True) -> None:
         """Run the task in the foreground, until it is closed or the caller is interrupted.
+
+        Args:
+            wait: As for `start`. If false, the task also outlasts an outage at its start.
 
         Raises:
             RequestError: The first request failed, or an error such as `Invalid` stopped the task.
         """
+        if not wait and not self.running:
+            self.start(wait=False)
         with self:
             self.wait_closed()
 

@@ -173,7 +173,7 @@ class AsyncRegistration(AsyncBackgroundRecipe):
     async def _put(self, value: bytes, lease: AsyncLease) -> int:
         written = await self._kv.put(self._key, value, lease=lease)
         if self._is_ready and not self._has_key:
-            logger.info("%r is registered again", self.key)
+            logger.info("%r is now registered", self.key)
         self._value = value
         self._has_key = True
         self._set_ready()

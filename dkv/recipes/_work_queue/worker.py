@@ -64,9 +64,10 @@ class AsyncWorker(AsyncBackgroundRecipe):
 
     async def _run(self) -> None:
         self._jobs = {}  # A forked child must not wait for the jobs of its parent.
-        # Let `start` fail if the cluster is unreachable, or the client may not read the queue.
-        await self._queue.count_jobs()
-        self._set_ready()
+        if not self._is_ready:
+            # Let `start` fail if the cluster is unreachable, or the client may not read the queue.
+            await self._queue.count_jobs()
+            self._set_ready()
         try:
             while True:
                 for claim in await self._reserve():

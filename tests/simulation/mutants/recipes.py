@@ -1,5 +1,6 @@
 """Mutants of the recipes: at least one for each combination of a recipe and a fault."""
 
+from dkv.client._engine.retries import RetryEngine
 from dkv.recipes import AsyncCache, AsyncJob, AsyncLeaderTask, AsyncRegistration, AsyncWorkQueue
 from dkv.recipes import _permit as permit
 from dkv.recipes._base import AsyncBackgroundRecipe
@@ -10,6 +11,7 @@ from dkv.recipes._work_queue import search
 from dkv.recipes._work_queue.claim import Claim
 from dkv.recipes._work_queue.claimer import Claimer
 from tests.simulation.mutants import Edit, Mutant
+from tests.simulation.recipes import test_interrupted_waits as interrupted_waits
 from tests.simulation.recipes.cache import CacheWorkload
 from tests.simulation.recipes.cancellation import cancel_clients
 from tests.simulation.recipes.discovery import DiscoveryWorkload
@@ -222,6 +224,12 @@ RECIPES = (
         (Edit(AsyncWorkQueue, "_claim_in_turn", "await release_all(self._kv, claims)", "pass"),),
     ),
     # Further mutants, for the checks of atomicity, staleness, exclusion and fairness.
+    Mutant(
+        "revocation_overtakes_cancelled_grant",
+        "A cancelled `acquire` revokes its lease too early, and takes the lock for nobody.",
+        lambda _seed: interrupted_waits.test_cancelled_call_leaves_nothing_held("lock"),
+        (Edit(RetryEngine, "cancel", "self._abandon_sequences(group)", "pass"),),
+    ),
     Mutant(
         "cache_applies_half_a_revision",
         "A cache publishes a revision without its first change.",

@@ -41,7 +41,7 @@ def cancel_clients_twice(workload_class: type[Workload], seed: int) -> None:
                 break
 
 
-class _Canceller:
+class Canceller:
     """Counts the cancellation points, and cancels a task at some of them."""
 
     def __init__(self, task: asyncio.Future[None], points: Container[int]) -> None:
@@ -61,7 +61,7 @@ def _run(workload_class: type[Workload], seed: int, points: Container[int]) -> i
     world.serve()
     with workload_class(world, _TTL_S) as workload, ClientProcess(world, "cancelled") as client:
         task = client.start(workload.use_briefly(client))
-        canceller = _Canceller(task, points)
+        canceller = Canceller(task, points)
         client.loop.around_task_step = canceller
         try:
             workload.expect(task.done, "the task ends")

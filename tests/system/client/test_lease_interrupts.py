@@ -299,3 +299,26 @@ print(position > 10)
 """
     )
     assert output == ["True"]
+
+
+def test_endless_iterators_continue_after_ctrl_c(programs: Programs) -> None:
+    output = programs.run("""
+from dkv.recipes import Cache
+
+with client() as kv, Cache(kv, "followed/") as cache:
+    leaders = kv.election("followed").observe()
+    snapshots = cache.snapshots()
+    for changes in leaders, snapshots:
+        next(changes)
+        try:
+            signal_when_blocked(signal.SIGINT)
+            next(changes)
+        except KeyboardInterrupt:
+            print("interrupted")
+    with kv.election("followed").lead("anna"):
+        print(next(leaders).value, *next(snapshots).values())
+    leaders.close()
+    snapshots.close()
+    print([*leaders, *snapshots])
+""")
+    assert output == ["interrupted", "interrupted", "b'anna' b'anna'", "[]"]

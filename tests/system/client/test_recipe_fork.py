@@ -295,3 +295,56 @@ for thread in threads:
 print(kv.count("s/"))
 """)
     assert output == ["None", "0 3", "0"]
+
+
+def test_cache_that_has_not_loaded_does_so_in_the_child_without_blocking(run: Run) -> None:
+    output = run("""
+kv.timeout = 600
+pause_node()
+
+def child():
+    try:
+        print(cache.get("a", "default"), cache.stale)
+    finally:
+        os.kill(NODE, signal.SIGCONT)
+    print(next(cache.snapshots())["a"])
+
+with Cache(kv, "flags/", stale_after=600).start(wait=False) as cache:
+    in_child(child)
+""")
+    assert output == ["default True", "b'old'"]
+
+
+def test_loading_imports_nothing_that_a_fork_could_cut_short(programs: Programs) -> None:
+    output = programs.run("""
+from dkv.recipes import Cache
+
+cache = Cache(Client(ENDPOINT.replace("127.0.0.1", "localhost"), insecure=True), "flags/")
+modules = set(sys.modules)
+cache.start(wait=False).sync()
+print(sorted(set(sys.modules) - modules))
+""")
+    assert output == ["[]"]
+
+
+def test_fork_waits_for_a_lookup_whose_locks_the_child_would_inherit(programs: Programs) -> None:
+    source = """
+import _socket, time
+from dkv._host import resolver
+from dkv.recipes import Cache
+
+libc_lock, started = threading.Lock(), threading.Event()
+
+def getaddrinfo(*_args):
+    with libc_lock:
+        started.set()
+        time.sleep(0.1)
+        raise OSError("no such host")
+
+_socket.getaddrinfo = getaddrinfo
+resolver._MAX_FORK_DELAY_S = 60
+Cache(Client("dkv.test:3000", insecure=True), "flags/").start(wait=False)
+started.wait()
+in_child(lambda: print(libc_lock.locked()))
+"""
+    assert programs.run(FORK_HELPER + source) == ["False"]

@@ -217,7 +217,7 @@ def test_web_server_with_apscheduler_starts_during_an_outage(project: Project) -
     project.local.stop()
     (port,) = free_ports(1)
     replica = start_gunicorn(project, port)
-    wait_for("the scheduler is waiting for dkv", [replica])
+    wait_for("cannot campaign for leader task", [replica])
     assert http_get("127.0.0.1", port, "/").status == 200
     project.local.start()
     wait_for("sending the report", [replica])
