@@ -273,7 +273,7 @@ async def _acquire(
                 retry_log.record_failure(error)
                 await asyncio.sleep(_RETRY_S)
     except BaseException:
-        cleanup = _dequeue(call, key, lease, enqueue_task, has_waited)
+        cleanup = _dequeue(call, prefix, key, lease, enqueue_task, has_waited)
         await asyncio.wait([cleanups.start(key, cleanup)])
         raise
 
@@ -304,7 +304,12 @@ async def _enqueue(call: EtcdCall, key: bytes, lease: int, value: bytes | None) 
 
 
 async def _dequeue(
-    call: EtcdCall, key: bytes, lease: int, enqueue_task: asyncio.Task[_Contender], has_waited: bool
+    call: EtcdCall,
+    prefix: bytes,
+    key: bytes,
+    lease: int,
+    enqueue_task: asyncio.Task[_Contender],
+    has_waited: bool,
 ) -> None:
     """Delete the key of an aborted call, unless another call with this lease may hold the lock.
 
@@ -315,7 +320,14 @@ async def _dequeue(
         # If an earlier call created the key, that call may have acquired the lock, and the key must
         # stay. But if this call had to wait behind an older key, the earlier call had not acquired
         # the lock either.
-        if contender.is_new or has_waited:
+        should_delete = contender.is_new or has_waited
+        if not should_delete:
+            # This call may have been aborted before it read its position. It has taken over the
+            # key, so the earlier call's cleanup will not delete it.
+            async with call.limiter(RequestKind.READ):
+                position = await _read_position(call, prefix, key, contender.create_revision)
+            should_delete = position.predecessor is not None
+        if should_delete:
             is_unchanged = TxnCompare("mod_revision", "=", contender.mod_revision, key)
             is_same_key = TxnCompare("create_revision", "=", contender.create_revision, key)
             has_lost_lease = TxnCompare("lease", "!=", lease, key)

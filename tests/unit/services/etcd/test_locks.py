@@ -135,6 +135,25 @@ async def test_call_cancelled_during_put_deletes_only_a_new_key(port: PortFixtur
     assert not port.node.singleton(locks.CleanupTasks)
 
 
+@with_port
+async def test_retry_cancelled_during_put_deletes_the_key_of_a_waiter(port: PortFixture) -> None:
+    """The retry has taken over the key, so the first call's cleanup leaves it alone."""
+
+    async def cancel_retry() -> None:
+        if not retry.cancelling():
+            retry.cancel()
+
+    await (await contend(port.call, 1))
+    first = await contend(port.call, 2)
+    await port.wait_for_watches(1)
+    call = EtcdCall(port.node, port.client())
+    after_each_txn(call.kv, cancel_retry)
+    retry = asyncio.create_task(acquire(call, 2))
+    await asyncio.wait([retry])
+    await cancel_and_wait(first)
+    assert await list_keys(port) == [b"a/1"]
+
+
 @pytest.mark.ci
 @with_port
 async def test_waiter_keeps_queue_position_during_outage(port: PortFixture) -> None:
