@@ -21,6 +21,11 @@ check_conformance() {
   return 1
 }
 
+# check_cleanup DRIVER...: a revocation must not overtake the grant that it undoes.
+check_cleanup() {
+  PYTHONPATH=.. ../.venv/bin/python -m tests.system.bindings.cleanup_check "$@"
+}
+
 # check_counter_program PROGRAM...: it must detect a lost write, and tolerate a delayed one.
 check_counter_program() {
   (cd .. && .venv/bin/python -m tests.system.bindings.counter_check "$@")
@@ -36,6 +41,7 @@ test_cpp() {
     && cmake --build "$build/cpp" >/dev/null \
     && ctest --test-dir "$build/cpp" --output-on-failure \
     && check_conformance "$build/cpp/dkv-driver" \
+    && check_cleanup "$build/cpp/dkv-driver" \
     && check_counter_program "$build/cpp/dkv-counter" \
     && rm -rf "$build/cpp-installed" "$build/cpp-example" \
     && cmake --install "$build/cpp" --prefix "$build/cpp-installed" >/dev/null \
@@ -48,6 +54,7 @@ test_cpp() {
 test_ruby() {
   (cd ruby && rake test) \
     && check_conformance ruby ruby/programs/driver.rb \
+    && check_cleanup ruby ruby/programs/driver.rb \
     && check_counter_program ruby "$PWD/ruby/programs/counter.rb"
 }
 
@@ -76,6 +83,7 @@ test_rust() {
     && (cd rust && sh ../with_cluster.sh cargo test --quiet --test live) \
     && check_rust_package \
     && check_conformance rust/target/release/examples/dkv-driver \
+    && check_cleanup rust/target/release/examples/dkv-driver \
     && check_counter_program "$PWD/rust/target/release/examples/dkv-counter" \
     && check_counter_failover rust/target/release/examples/dkv-counter
 }

@@ -274,6 +274,8 @@ void Engine::send(const MessageRef& shared) {
     return fail(message);
   }
   if (message.kind == Kind::session_write && !assign_sequence(message)) return;
+  if (message.after_earlier_writes && message.session->lowest_unacked() < message.first_sequence)
+    return;
   const auto id = ++last_id_;
   if (!node->send(message.frame(id, now_))) return;  // A failed send does not count as an attempt.
   message.record_attempt(id, now_);

@@ -139,13 +139,16 @@ void LeaseKeeper::mark_lost(const std::string& reason) {
 void LeaseKeeper::start_revoke(const std::string& reason) {
   Milliseconds retry_for;
   bool was_held;
+  bool is_grant_uncertain;
   {
     const std::lock_guard lock(mutex_);
     if (std::exchange(is_revoking_, true)) return;
     was_held = remaining_locked().count() > 0;
-    wait_until_ = deadline_after(was_held || ttl_.count() == 0 ? timeout_ : lost_revoke_timeout);
+    is_grant_uncertain = ttl_.count() == 0;  // Only the grant's response sets the TTL.
+    wait_until_ = deadline_after(was_held || is_grant_uncertain ? timeout_ : lost_revoke_timeout);
     pending_cleanups_ = !may_exist_ ? 0 : key.empty() ? 1 : 2;
-    retry_for = std::max(timeout_, std::min(ttl_, revoke_retry_max));
+    retry_for = is_grant_uncertain ? revoke_retry_max : std::min(ttl_, revoke_retry_max);
+    retry_for = std::max(timeout_, retry_for);
   }
   // Notify the holder before the revocation lets another client acquire the lock.
   mark_lost(was_held ? reason : loss_reason());
@@ -157,13 +160,16 @@ void LeaseKeeper::start_revoke(const std::string& reason) {
     --self->pending_cleanups_;
     self->cleanup_done_.notify_all();
   };
-  const auto release = [&](const char* name, Argument argument) {
+  const auto release = [&](const char* name, Argument argument, bool after_earlier_writes = false) {
     Message message(name, {std::move(argument)}, Kind::session_write, deadline_after(retry_for),
                     on_complete);
     message.is_cleanup = true;
+    message.after_earlier_writes = after_earlier_writes;
     engine_->submit(std::move(message));
   };
-  release("lease_revoke", id);
+  // An uncertain grant may still be on its way. Once all earlier writes have ended, the revocation
+  // acknowledges the grant's sequence number, which makes the cluster reject a late grant.
+  release("lease_revoke", id, is_grant_uncertain);
   if (!key.empty()) release("delete", key);
 }
 

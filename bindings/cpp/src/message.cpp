@@ -49,6 +49,7 @@ Message::Message(std::string name_, Arguments arguments, Kind kind_, TimePoint d
 
 bool Message::try_merge(Message& next) {
   const bool compatible = name == next.name && kind == next.kind && is_cleanup == next.is_cleanup &&
+                          after_earlier_writes == next.after_earlier_writes &&
                           (kind == Kind::session_write || name == "get" || name == "lease_renew") &&
                           next.deadline >= deadline &&
                           next.deadline <= deadline + batch_deadline_spread;

@@ -50,6 +50,8 @@ struct Message {
   bool is_cleanup = false;  // Releases a lease or lock, so it is sent even while the client closes.
   std::string operations;   // The msgpack-encoded operations.
   std::vector<Callback> calls;  // One callback per operation; null once it has been called.
+  // Holds a session write back until the session's earlier writes have ended.
+  bool after_earlier_writes = false;
   // The number of operations without an outcome.
   std::size_t unsettled = 1;
 

@@ -37,6 +37,7 @@ pub struct Call<'a, T> {
     timeout: Duration,
     node: Option<u64>,
     is_cleanup: bool,
+    after_earlier_writes: bool,
     convert: Convert<T>,
 }
 
@@ -45,7 +46,16 @@ impl<'a, T> Call<'a, T> {
         let operation = vec![name.into()];
         let repeat = Repeat::for_operation(name);
         let timeout = client.timeout();
-        Call { client, operation, repeat, timeout, node: None, is_cleanup: false, convert }
+        Call {
+            client,
+            operation,
+            repeat,
+            timeout,
+            node: None,
+            is_cleanup: false,
+            after_earlier_writes: false,
+            convert,
+        }
     }
 
     /// Prefers this connection.
@@ -56,6 +66,11 @@ impl<'a, T> Call<'a, T> {
     /// Marks the call as cleanup, which the client completes even while closing.
     pub(crate) fn mark_cleanup(self) -> Self {
         Call { is_cleanup: true, ..self }
+    }
+
+    /// Holds the write back until the session's earlier writes have ended.
+    pub(crate) fn after_earlier_writes(self) -> Self {
+        Call { after_earlier_writes: true, ..self }
     }
 
     /// Appends an argument: bytes, a string, an integer or a bool. [`Value::Nil`] selects the
@@ -85,6 +100,7 @@ impl<'a, T> Call<'a, T> {
         message.timeout = Some(self.timeout);
         message.node = self.node;
         message.is_cleanup = self.is_cleanup;
+        message.after_earlier_writes = self.after_earlier_writes;
         self.client.submit(message);
         pending
     }

@@ -381,10 +381,14 @@ impl Engine {
             Some(sequence) => sequence,
             None => self.assign_sequence(message_id)?,
         };
+        let lowest = self.lowest_unacked(id).unwrap_or(first);
+        if lowest < first && self.messages[&message_id].after_earlier_writes {
+            return None;
+        }
         if let Some(session) = self.session.as_mut().filter(|it| it.id == id) {
             session.last_used = self.now;
         }
-        Some([id, first, self.lowest_unacked(id).unwrap_or(first)])
+        Some([id, first, lowest])
     }
 
     /// Assigns sequence numbers to a write, opening a session if needed. Retries keep the same

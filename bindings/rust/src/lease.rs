@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use crate::call::Call;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::pending::{Pending, Response};
@@ -54,8 +55,8 @@ pub struct Lease {
     pub(crate) state: Arc<LeaseState>,
     ttl: Duration,
     threads: Vec<JoinHandle<()>>,
-    /// Whether the grant may have been applied, so that the lease needs revoking.
-    may_exist: bool,
+    /// Whether the lease was granted, and still needs revoking.
+    needs_revoking: bool,
 }
 
 impl Lease {
@@ -125,7 +126,7 @@ impl Lease {
         let key = key_of(id);
         let lost_latch = Latch::default();
         let state = Arc::new(LeaseState { client, id, key, validity, lost_latch });
-        let mut lease = Lease { state, ttl, threads: Vec::new(), may_exist: true };
+        let mut lease = Lease { state, ttl, threads: Vec::new(), needs_revoking: false };
         let outcome = lease.begin(extend_txn(Txn::new().then(Op::lease_grant(id, ttl)), id))?;
         Ok((lease, outcome))
     }
@@ -133,8 +134,11 @@ impl Lease {
     fn begin(&mut self, grant: Txn) -> Result<Outcome> {
         let mut sent_at = now();
         let outcome = self.state.client.txn(grant).wait();
-        self.may_exist = !matches!(outcome, Err(Error::Rejected(_)));
+        if matches!(outcome, Err(Error::Unknown(_))) {
+            self.revoke_uncertain_grant();
+        }
         let outcome = outcome?;
+        self.needs_revoking = true;
         if let Some(OpResult::Add(ttl_ms)) = outcome.results.first() {
             self.ttl = Duration::from_millis(ttl_ms.unsigned_abs());
         }
@@ -150,6 +154,17 @@ impl Lease {
         lock(&self.state.validity).until = sent_at + ttl.mul_f64(SAFE_TTL_FRACTION);
         self.spawn("dkv-lease", move |state| state.keep_alive(ttl, sent_at))?;
         Ok(outcome)
+    }
+
+    /// Revokes a grant that may still be on its way. Once all earlier writes have ended, the
+    /// revocation acknowledges the grant's sequence number, which makes the cluster reject a late
+    /// grant. That can take long, so it continues in the background for up to the TTL.
+    fn revoke_uncertain_grant(&self) {
+        let timeout = self.state.client.timeout();
+        let revoke = self.state.revocation().after_earlier_writes();
+        let mut revoke = revoke.timeout(timeout.max(self.ttl)).send();
+        drop(self.state.delete_detached_key());
+        block_for(timeout.min(LOST_REVOKE_TIMEOUT), |context| Pin::new(&mut revoke).poll(context));
     }
 
     /// Starts a thread that must return once the lease is lost or revoked.
@@ -174,7 +189,8 @@ impl Lease {
         let timeout = if self.is_held() { timeout } else { timeout.min(LOST_REVOKE_TIMEOUT) };
         let started_at = Instant::now();
         self.state.mark_lost("it was revoked");
-        let calls = if std::mem::take(&mut self.may_exist) { self.state.revoke() } else { vec![] };
+        let calls =
+            if std::mem::take(&mut self.needs_revoking) { self.state.revoke() } else { vec![] };
         let mut result = Ok(());
         for mut call in calls {
             let left = timeout.saturating_sub(started_at.elapsed());
@@ -260,12 +276,18 @@ impl LeaseState {
     /// requests may execute in any order, so an attached key is left to the revocation. Otherwise
     /// the lock could become free while the lease's other keys still exist.
     pub fn revoke(&self) -> Vec<Pending<Response>> {
-        let revoke = self.client.call("lease_revoke").with(self.id);
-        let delete = self.key.as_deref().map(|key| {
-            let if_detached = Txn::new().when(Compare::lease(key).differs_from(self.id));
-            self.client.call("txn").with(if_detached.then(Op::delete(key)).into_parts().0)
-        });
-        [Some(revoke), delete].into_iter().flatten().map(|it| it.mark_cleanup().send()).collect()
+        [Some(self.revocation().send()), self.delete_detached_key()].into_iter().flatten().collect()
+    }
+
+    fn revocation(&self) -> Call<'_, Response> {
+        self.client.call("lease_revoke").with(self.id).mark_cleanup()
+    }
+
+    fn delete_detached_key(&self) -> Option<Pending<Response>> {
+        let key = self.key.as_deref()?;
+        let if_detached = Txn::new().when(Compare::lease(key).differs_from(self.id));
+        let delete = self.client.call("txn").with(if_detached.then(Op::delete(key)).into_parts().0);
+        Some(delete.mark_cleanup().send())
     }
 
     fn renew(&self, timeout: Duration) -> Pending<u64> {

@@ -75,6 +75,8 @@ pub(crate) struct Message {
     must_send_alone: bool,
     /// Set for lease revocations, which are sent even while the client closes.
     pub is_cleanup: bool,
+    /// Holds a session write back until the session's earlier writes have ended.
+    pub after_earlier_writes: bool,
     /// The connection to prefer.
     pub node: Option<u64>,
     /// The packed operations, one after the other.
@@ -112,6 +114,7 @@ impl Message {
             wait,
             must_send_alone,
             is_cleanup: false,
+            after_earlier_writes: false,
             node: None,
             operations: pack(operation),
             calls: vec![Some(call)],
@@ -135,6 +138,7 @@ impl Message {
         let is_compatible = self.repeat != Repeat::AfterRefusal
             && !(self.must_send_alone || other.must_send_alone)
             && (&self.name, self.repeat, self.node) == (&other.name, other.repeat, other.node)
+            && self.after_earlier_writes == other.after_earlier_writes
             && (self.deadline..=self.deadline + BATCH_DEADLINE_SPREAD).contains(&other.deadline)
             && self.operations.len() + other.operations.len() <= BYTES_MAX
             && self.count() < OPERATIONS_MAX;

@@ -61,10 +61,12 @@ module Dkv
 
     # Starts a call from any thread and returns its Future. An `essential` call bypasses the limit
     # on outstanding calls, so that an overloaded application keeps its leases.
-    def start(name, arguments, kind, timeout, to: nil, essential: false, &convert)
+    def start(name, arguments, kind, timeout, to: nil, essential: false,
+              after_earlier_writes: false, &convert)
       future = Future.new(&convert)
       call = Call.of(name, arguments, kind, timeout, to, &future.method(:settle))
       call.future = future
+      call.after_earlier_writes = after_earlier_writes
       failure = @mutex.synchronize { admission_failure(essential) || accept(call) }
       future.settle(Response.new(failure: failure)) if failure
       future
@@ -292,6 +294,7 @@ module Dkv
       return give_up(message, error) if error
       return unless node && small_enough?(message)
       return if message.kind == :write && !sequence_assigned?(message)
+      return if message.awaits_earlier_writes?
 
       id = @last_id += 1
       return unless node.send(Wire.frame(message.header(id, @now), message.operations))

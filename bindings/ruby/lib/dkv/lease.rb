@@ -191,14 +191,20 @@ module Dkv
       end
     end
 
-    # Waits for the grant's result first, so that the revocation cannot overtake it.
+    # Waits for the grant's result first, so that the revocation cannot overtake it. An uncertain
+    # grant may still be on its way, so its revocation also waits for all earlier writes. It then
+    # acknowledges the grant's sequence number, which makes the cluster reject a late grant.
     def send_revoke
       return if @grant.error.is_a?(Rejected)
 
       calls = [["lease_revoke", [id]], (["delete", [@key]] if @key)].compact
       timeout = [ttl, RENEW_TIMEOUT].max
       until calls.empty?
-        started = calls.map { |call| [call, @engine.start(*call, :write, timeout, essential: true)] }
+        started = calls.map do |call|
+          must_wait = call.first == "lease_revoke" && @grant.error.is_a?(Uncertain)
+          [call, @engine.start(*call, :write, timeout, essential: true,
+                                                       after_earlier_writes: must_wait)]
+        end
         calls = started.filter_map { |call, future| call if future.error&.code == "session_lost" }
       end
     end

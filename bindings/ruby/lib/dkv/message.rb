@@ -17,8 +17,9 @@ module Dkv
   # - `wait` is how many seconds a node may hold a long poll.
   # - `future` identifies the call for cancellation.
   # - `timeout` is the application's timeout in seconds, for error messages.
+  # - `after_earlier_writes` holds a write back until the session's earlier writes have ended.
   Call = Struct.new(:operation, :kind, :deadline, :group, :to, :callback, :wait, :future,
-                    :timeout) do
+                    :timeout, :after_earlier_writes) do
     def self.of(name, arguments, kind, timeout, to = nil, &callback)
       raise ArgumentError, "`timeout:` must be a number of seconds, not NaN" if timeout.to_f.nan?
 
@@ -85,6 +86,7 @@ module Dkv
       @to = call.to
       @wait = call.wait || 0
       @timeout = call.timeout
+      @after_earlier_writes = call.after_earlier_writes
       @calls = [call]
       @operations = [call.operation]
       @bytes = call.operation.bytesize
@@ -121,6 +123,8 @@ module Dkv
       @first_sequence = session.allocate(operations.size)
       @session = session if @first_sequence
     end
+
+    def awaits_earlier_writes? = @after_earlier_writes && session.lowest_unacked < first_sequence
 
     # Gives up its sequence numbers, unless an attempt may have been executed with them.
     def leave_session
