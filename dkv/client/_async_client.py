@@ -45,9 +45,9 @@ class AsyncClient(AsyncMethods):
     cheaper than separate calls. You may start any number of calls. At most 1,024 writes are in
     flight; the others wait in the client.
 
-    A cancelled write may still be executed, but not after a write that this client starts later.
-    The client stops retrying it, unless it shares a message with other writes that must be retried.
-    `release`, `revoke` and `close` continue even if their caller is cancelled.
+    A cancelled call may still be executed. The client stops retrying it, unless it shares a message
+    with other writes that must be retried. `release`, `resign`, `revoke` and `close` continue even
+    if their caller is cancelled.
 
     Args:
         endpoints: Node addresses as host:port, in a list or a comma-separated string. They

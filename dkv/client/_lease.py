@@ -157,10 +157,12 @@ class AsyncLease:
         # Only a stall before the loss can be its cause, and only if it has cost a whole renewal.
         if not self._tasks or overdue_s < 0 or stalled_s - overdue_s < self.ttl / _RENEWALS_PER_TTL:
             return symptom
+        stall = f"this process was blocked or paused for at least {stalled_s:.1f}s"
+        if overdue_s < RETRY_DELAY_S:  # It was running again, and still got no response.
+            return f"{symptom}; the cluster was slow to respond, and {stall}"
         return (
-            f"it was not renewed in time, because this process was blocked or paused for at least "
-            f"{stalled_s:.1f}s; use a TTL above {self.ttl:g}s, or avoid calls that hold the GIL or "
-            "block the event loop (see `asyncio.to_thread`)"
+            f"it was not renewed in time, because {stall}; use a longer TTL, or avoid "
+            "calls that hold the GIL or block the event loop (see `asyncio.to_thread`)"
         )
 
     def __await__(self) -> Generator[Any, None, Self]:
@@ -218,7 +220,7 @@ class AsyncLease:
         self._cleanups = [self._start_cleanup(calls.lease_revoke(self.id))]
 
     def _start_cleanup(self, request: calls.CallSpec[Any]) -> asyncio.Future[Any]:
-        # It may spend one timeout behind an abandoned write, such as the grant (`session.py`).
+        # It may spend one timeout behind the barrier that follows an unanswered grant.
         return self._driver.start_cleanup(replace(request, timeout=2 * self._driver.timeout))
 
     def _pending_cleanups(self) -> list[asyncio.Future[Any]]:
@@ -230,6 +232,8 @@ class AsyncLease:
 
     async def _wait_for_revoke(self, timeout: float | None = None) -> None:
         """Wait for the calls that `_start_revoke` has started."""
+        if not self._exists and self._driver.has_write_barrier:
+            return  # A caller that has given up on the grant must not wait for unrelated writes.
         if self.lost.is_set():
             timeout = _LOST_REVOKE_TIMEOUT_S
         while futures := self._pending_cleanups():
@@ -240,9 +244,14 @@ class AsyncLease:
     async def _grant(self, *then: Do, when: Iterable[Compare] = ()) -> Outcome:
         """Grant the lease in one transaction with other operations, and begin to renew it."""
         sent_at = self._driver.clock()
-        outcome = await self._kv.txn(
-            when, [Do.lease_grant(self.id, self.ttl), *then], timeout=self._grant_timeout
-        )
+        try:
+            outcome = await self._kv.txn(
+                when, [Do.lease_grant(self.id, self.ttl), *then], timeout=self._grant_timeout
+            )
+        except (asyncio.CancelledError, Uncertain):
+            # A cleanup that overtook the grant would find nothing, and leave its keys for a TTL.
+            self._driver.add_write_barrier()
+            raise
         if outcome:
             self.ttl = outcome.results[0]
             self._exists = True

@@ -157,6 +157,15 @@ class LoopDriver:
         future.add_done_callback(asyncio.Future.exception)
         return future
 
+    def add_write_barrier(self) -> None:
+        """Keep later writes from overtaking one that was cancelled or is uncertain."""
+        self._engine.retries.session.add_barrier()
+
+    @property
+    def has_write_barrier(self) -> bool:
+        """Whether new writes are still held back, because earlier ones are in flight."""
+        return self._engine.retries.session.has_barrier
+
     def _begin(self, request: CallSpec[Any]) -> tuple[Call, asyncio.Future[CallResult]]:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[CallResult] = loop.create_future()

@@ -423,6 +423,10 @@ class AsyncWatch:
         """
         loop = asyncio.get_running_loop()
         deadline = None if timeout is None else loop.time() + as_seconds("timeout", timeout)
+        if self._position is None and self._fetch and isinstance(self._fetch.error, Unavailable):
+            # The start failed while nobody was waiting, so that outage may be long over.
+            self._retry_log.record_failure(self._fetch.error)
+            self._detach(self._fetch)
         while not self._events and not self._is_closed:
             fetch = self._fetch
             if fetch is None or not fetch.runs_here:

@@ -439,7 +439,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             raise Unavailable(
                 Code.CONNECTION_LOST,
                 f"{self._description} has not loaded yet; wait for it with `sync`, or use "
-                "`get(key, default)`",
+                "`get(key, default)`. If this persists, the logger `dkv.recipes` says why",
             )
         return self._state
 

@@ -15,8 +15,6 @@ These rules combine several attempts into one outcome:
 - A write without a session is resent only after a definite rejection, unless repeating it is
   harmless.
 - Writes get new sequence numbers only if they certainly had no effect under the old numbers.
-- A write that was cancelled or is `Uncertain` takes effect before the session's later writes, or
-  never.
 
 An attempt times out only if its node shows no progress: it has sent neither a progress notice for
 the message, nor a notice or reply for an earlier one, behind which this message may be queued.
@@ -195,6 +193,11 @@ class RetryEngine:
         """The number of groups that have pending calls."""
         return len(self._groups)
 
+    @property
+    def session(self) -> SessionSequence:
+        """The sequence numbers of the writes."""
+        return self._session
+
     def add_endpoint(self, address: str) -> int:
         """Add an endpoint and return its id."""
         return self.nodes.add(address)
@@ -243,7 +246,6 @@ class RetryEngine:
         call.on_push = None
         group = call.group
         if group is not None:
-            self._abandon_sequences(group)
             group.pending_count -= 1
             if not group.pending_count:
                 self._remove_group(group)
@@ -292,8 +294,6 @@ class RetryEngine:
 
     def _fail_group(self, group: CallGroup, make_error: Callable[[], RequestError]) -> None:
         """Fail a group's pending calls, each with its own exception instance."""
-        if group.maybe_applied:
-            self._abandon_sequences(group)
         for call in group.pending_calls():
             self._complete_call(group, call, None, make_error())
         self._remove_group(group)
@@ -336,7 +336,6 @@ class RetryEngine:
         if group.rejection is None and group.pinned_endpoint is None:
             self.health.record_timeout(call.timeout_us, self.now_us)
         if group.is_write and (group.maybe_applied or group.is_in_flight):
-            self._abandon_sequences(group)
             # A failure to open a session is reported to writes that were never sent.
             if call.name != "open_session":
                 message = f"{timed_out} and may or may not have been applied: {cause}"
@@ -378,11 +377,6 @@ class RetryEngine:
             group.session = 0
             group.first_sequence = 0
             self._resume_queued_writes()
-
-    def _abandon_sequences(self, group: CallGroup) -> None:
-        """Note that a caller continues although its write in this group may yet be executed."""
-        if group.session == self._session.id:
-            self._session.abandon(group.first_sequence)
 
     def _resume_queued_writes(self) -> None:
         """Let the next flush send the waiting writes, if the session allows it now."""

@@ -4,9 +4,9 @@ A client has at most one session, and the cluster executes each of its sequence 
 The cluster must remember a write's response until the client has received it, so the number and
 size of in-flight writes are limited to a window.
 
-Writes in flight may execute in any order. If a caller stops waiting for one, its next write, such
-as a cleanup, could therefore overtake it. New writes wait until the window has passed the abandoned
-one. They then announce a higher `lowest_sequence`, after which the cluster rejects it as stale.
+Writes in flight may execute in any order, even after their callers have stopped waiting. A barrier
+holds new writes back until the window has passed all earlier ones. The new ones then announce a
+higher `lowest_sequence`, after which the cluster rejects an earlier write as stale.
 """
 
 from dkv._limits import CLIENT_WINDOW_BYTES, SEQUENCE_WINDOW
@@ -25,7 +25,7 @@ class SessionSequence:
         # Maps the first sequence number of each in-flight message to its size, in ascending order.
         self._in_flight: dict[int, int] = {}
         self._in_flight_bytes = 0
-        self._last_abandoned = 0
+        self._barrier_sequence = 1
         self._last_used_us = 0
         self._ttl_us = 0
 
@@ -35,7 +35,7 @@ class SessionSequence:
         self._ttl_us = ttl_us
         self._last_used_us = now_us
         self._next_sequence = 1
-        self._last_abandoned = 0
+        self._barrier_sequence = 1
         self._in_flight.clear()
         self._in_flight_bytes = 0
 
@@ -53,6 +53,15 @@ class SessionSequence:
         """The lowest sequence number in flight, or the next number if none is in flight."""
         return next(iter(self._in_flight), self._next_sequence)
 
+    @property
+    def has_barrier(self) -> bool:
+        """Whether new writes must wait for those before the last `add_barrier`."""
+        return self.lowest_sequence < self._barrier_sequence
+
+    def add_barrier(self) -> None:
+        """Ensure that each write so far executes before all later ones, or never."""
+        self._barrier_sequence = self._next_sequence
+
     def allocate(self, count: int, now_us: int, size: int = 0) -> int:
         """Allocate consecutive sequence numbers for a message.
 
@@ -62,13 +71,10 @@ class SessionSequence:
             size: The total size of the writes, in bytes.
 
         Returns:
-            The first sequence number, or 0 if the window is full or includes an abandoned write.
+            The first sequence number, or 0 if the window is full or has not passed a barrier.
         """
         first_sequence = self._next_sequence
-        lowest_sequence = self.lowest_sequence
-        if lowest_sequence <= self._last_abandoned:
-            return 0
-        if first_sequence + count - lowest_sequence > SEQUENCE_WINDOW:
+        if self.has_barrier or first_sequence + count - self.lowest_sequence > SEQUENCE_WINDOW:
             return 0
         if self._in_flight and self._in_flight_bytes + size > CLIENT_WINDOW_BYTES:
             return 0
@@ -77,10 +83,6 @@ class SessionSequence:
         self._in_flight_bytes += size
         self._last_used_us = now_us
         return first_sequence
-
-    def abandon(self, first_sequence: int) -> None:
-        """Keep new writes from overtaking a message for which a caller no longer waits."""
-        self._last_abandoned = max(self._last_abandoned, first_sequence)
 
     def release(self, first_sequence: int) -> None:
         """Remove the message that starts at sequence number `first_sequence` from the window."""

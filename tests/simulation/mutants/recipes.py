@@ -1,6 +1,6 @@
 """Mutants of the recipes: at least one for each combination of a recipe and a fault."""
 
-from dkv.client._engine.retries import RetryEngine
+from dkv.client import AsyncLease
 from dkv.recipes import AsyncCache, AsyncJob, AsyncLeaderTask, AsyncRegistration, AsyncWorkQueue
 from dkv.recipes import _permit as permit
 from dkv.recipes._base import AsyncBackgroundRecipe
@@ -228,7 +228,7 @@ RECIPES = (
         "revocation_overtakes_cancelled_grant",
         "A cancelled `acquire` revokes its lease too early, and takes the lock for nobody.",
         lambda _seed: interrupted_waits.test_cancelled_call_leaves_nothing_held("lock"),
-        (Edit(RetryEngine, "cancel", "self._abandon_sequences(group)", "pass"),),
+        (Edit(AsyncLease, "_grant", "self._driver.add_write_barrier()", "pass"),),
     ),
     Mutant(
         "cache_applies_half_a_revision",

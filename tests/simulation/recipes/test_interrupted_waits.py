@@ -169,23 +169,10 @@ def test_timeout_while_the_node_is_paused_leaves_the_lock_free(
         pause_us = int(pause_s * SECOND)
         link.start_slow_write(pause_us + 100 * MS)
         link.delay_us = pause_us
-        client.run(try_lock(), within_us=1_200 * MS if is_cancelled else 3_500 * MS)
+        client.run(try_lock(), within_us=101 * MS if is_cancelled else 3_500 * MS)
         link.delay_us = 0
         world.run(pause_us + SECOND)
         _assert_nothing_is_held(world, client)
-
-
-def test_application_can_undo_its_own_cancelled_write() -> None:
-    async def put_and_undo() -> None:
-        with suppress(TimeoutError):
-            await asyncio.wait_for(client.kv.put("busy", ""), 0.001)
-        await client.kv.delete("busy")
-
-    with _simulate() as (world, client, link):
-        link.start_slow_write(100 * MS)
-        client.run(put_and_undo())
-        world.run(SECOND)
-        assert client.run(client.kv.get("busy")) is None
 
 
 def test_lease_can_be_granted_after_each_cancellation() -> None:
@@ -239,6 +226,18 @@ def test_endless_iterator_continues_after_a_cancelled_wait(kind: str) -> None:
         if not task.cancelled():
             break
     assert point > 5
+
+
+@pytest.mark.parametrize("kind", ["watch", "observe"])
+def test_cancelled_first_wait_leaves_no_error_of_a_past_outage(kind: str) -> None:
+    with _simulate() as (world, client, _link):
+        iterator = _open_iterator(kind, client)
+        client.partition()
+        with pytest.raises(TimeoutError):
+            client.run(asyncio.wait_for(anext(iterator), 1))
+        world.run(6 * SECOND)
+        client.heal()
+        client.run(anext(iterator))
 
 
 @pytest.mark.parametrize("kind", ["observe", "cache"])

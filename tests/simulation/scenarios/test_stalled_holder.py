@@ -63,6 +63,15 @@ def test_outage_is_not_blamed_on_stalls_before_it_or_at_its_end(
     assert reported_stall_s(permit) is None
 
 
+def test_stall_within_an_outage_is_not_the_only_cause(world: World, anna: ClientProcess) -> None:
+    permit = anna.run(anna.kv.lock("job", ttl=2).acquire())
+    anna.partition()
+    anna.loop.block(SECOND)
+    world.run(2 * SECOND)
+    with pytest.raises(LeaseLost, match="slow to respond, and this process was blocked"):
+        permit.check()
+
+
 def test_late_acknowledgement_names_the_stall(world: World, anna: ClientProcess) -> None:
     queue = AsyncWorkQueue(anna.kv, "mail", ttl=2)
     anna.run(queue.put("newsletter"))
