@@ -220,8 +220,9 @@ class AsyncLease:
         self._cleanups = [self._start_cleanup(calls.lease_revoke(self.id))]
 
     def _start_cleanup(self, request: calls.CallSpec[Any]) -> asyncio.Future[Any]:
-        # It may spend one timeout behind the barrier that follows an unanswered grant.
-        return self._driver.start_cleanup(replace(request, timeout=2 * self._driver.timeout))
+        if wait_s := self._driver.barrier_wait_s:  # It must not time out before it can be sent.
+            request = replace(request, timeout=wait_s + self._driver.timeout)
+        return self._driver.start_cleanup(request)
 
     def _pending_cleanups(self) -> list[asyncio.Future[Any]]:
         loop = asyncio.get_running_loop()
@@ -232,7 +233,7 @@ class AsyncLease:
 
     async def _wait_for_revoke(self, timeout: float | None = None) -> None:
         """Wait for the calls that `_start_revoke` has started."""
-        if not self._exists and self._driver.has_write_barrier:
+        if not self._exists and self._driver.barrier_wait_s:
             return  # A caller that has given up on the grant must not wait for unrelated writes.
         if self.lost.is_set():
             timeout = _LOST_REVOKE_TIMEOUT_S

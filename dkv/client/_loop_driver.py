@@ -159,12 +159,12 @@ class LoopDriver:
 
     def add_write_barrier(self) -> None:
         """Keep later writes from overtaking one that was cancelled or is uncertain."""
-        self._engine.retries.session.add_barrier()
+        self._engine.retries.add_barrier()
 
     @property
-    def has_write_barrier(self) -> bool:
-        """Whether new writes are still held back, because earlier ones are in flight."""
-        return self._engine.retries.session.has_barrier
+    def barrier_wait_s(self) -> float:
+        """The longest that such a barrier can still hold new writes back, or 0 if there is none."""
+        return self._engine.retries.barrier_wait_us / 1_000_000
 
     def _begin(self, request: CallSpec[Any]) -> tuple[Call, asyncio.Future[CallResult]]:
         loop = asyncio.get_running_loop()

@@ -193,11 +193,6 @@ class RetryEngine:
         """The number of groups that have pending calls."""
         return len(self._groups)
 
-    @property
-    def session(self) -> SessionSequence:
-        """The sequence numbers of the writes."""
-        return self._session
-
     def add_endpoint(self, address: str) -> int:
         """Add an endpoint and return its id."""
         return self.nodes.add(address)
@@ -377,6 +372,18 @@ class RetryEngine:
             group.session = 0
             group.first_sequence = 0
             self._resume_queued_writes()
+
+    def add_barrier(self) -> None:
+        """Hold new writes back until they cannot overtake any earlier one (`session.py`)."""
+        self._session.add_barrier()
+
+    @property
+    def barrier_wait_us(self) -> int:
+        """The longest that a barrier can still hold new writes back, or 0 if there is none."""
+        if not self._session.has_barrier:
+            return 0
+        deadline_us = max(group.last_deadline_us for group in self._groups if group.first_sequence)
+        return max(deadline_us - self.now_us, 0) + _GRACE_US
 
     def _resume_queued_writes(self) -> None:
         """Let the next flush send the waiting writes, if the session allows it now."""

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from dkv import AsyncClient, Uncertain
+from dkv import AsyncClient
 from dkv._limits import MS, SECOND
 from dkv.recipes import (
     AsyncCache,
@@ -44,14 +44,10 @@ class _ReorderingLink:
 
     def start_slow_write(self, delay_us: int) -> None:
         """Keep an unrelated write in flight, so that the session's window stays open."""
-        self._client.start(self._write_unrelated_key())
+        self._client.start(self._client.kv.delete("unrelated", timeout=60))
         self._world.run(MS)
         self._world.at(self._world.now_us + delay_us, self._deliver, *self._requests.pop())
         self._world.run(self.delay_us)
-
-    async def _write_unrelated_key(self) -> None:
-        with suppress(Uncertain):
-            await self._client.kv.delete("unrelated")
 
     def _send(self, endpoint: int, frame: bytes) -> bool:
         if not self._requests:
@@ -154,7 +150,7 @@ def test_cancelled_call_leaves_nothing_held(holder: str) -> None:
     assert point > 5
 
 
-@pytest.mark.parametrize("pause_s", [0.4, 4, 8])
+@pytest.mark.parametrize("pause_s", [0.4, 4, 12])
 @pytest.mark.parametrize("is_cancelled", [True, False])
 def test_timeout_while_the_node_is_paused_leaves_the_lock_free(
     pause_s: float, is_cancelled: bool
