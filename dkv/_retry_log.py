@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from dkv._errors import Code, Denied, DkvError, RequestError, Unavailable
+from dkv._errors import Code, Denied, DkvError, Invalid, RequestError, Unavailable
 
 # Failures that a leader election causes are over by this time.
 _PERSISTENT_AFTER_S = 2.0
@@ -50,6 +50,6 @@ class RetryLog:
 
 def _is_lasting(error: DkvError) -> bool:
     """Return whether an error needs an operator, or has outlasted the client's own retries."""
-    return isinstance(error, Unavailable | Denied) or (
+    return isinstance(error, Unavailable | Denied | Invalid) or (
         isinstance(error, RequestError) and error.code is Code.LEASE_LIMIT_EXCEEDED
     )

@@ -27,7 +27,9 @@ __all__ = [
     "current_time",
     "default_lock_value",
     "ops",
+    "sleep_until",
     "txn_lease",
+    "wall_time",
 ]
 
 T = TypeVar("T")
@@ -95,6 +97,30 @@ def current_time(kv: AsyncClient) -> float:
         while the machine is suspended.
     """
     return _find_driver(kv).current_time()
+
+
+def wall_time(kv: AsyncClient) -> float:
+    """Read this host's wall clock.
+
+    Args:
+        kv: The client, whose clock `MemoryCluster.advance` may have moved.
+
+    Returns:
+        Seconds since the Unix epoch.
+    """
+    return _find_driver(kv).wall_clock.now_s()
+
+
+async def sleep_until(kv: AsyncClient, time: float) -> None:
+    """Wait for a time on the wall clock. A step or a suspend is noticed within a second.
+
+    Args:
+        kv: The client.
+        time: The value that `wall_time` must reach, in seconds since the Unix epoch.
+    """
+    clock = _find_driver(kv).wall_clock
+    while (seconds := time - clock.now_s()) > 0:
+        await asyncio.sleep(min(seconds, clock.max_sleep_s))
 
 
 def default_lock_value(kv: AsyncClient) -> str:

@@ -2,6 +2,25 @@
 
 import sys
 import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+
+class WallClock(NamedTuple):
+    """A source of the Unix time, which may step.
+
+    Attributes:
+        now_s: Returns the time in seconds.
+        max_sleep_s: How often someone who waits for a time must look for a step.
+    """
+
+    now_s: Callable[[], float]
+    max_sleep_s: float = 1.0
+
+
+# The clocks of this process's `MemoryCluster`s, by address. An application under test creates its
+# own client, which knows nothing else about its cluster.
+memory_cluster_clocks: dict[str, WallClock] = {}
 
 
 def now_ms() -> int:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import zmq
 
 from dkv._errors import Rejected, RequestError
-from dkv._host.clock import lease_clock
+from dkv._host.clock import WallClock, lease_clock
 from dkv._host.process_identity import describe_process
 from dkv.client._concurrency.callbacks import INFO
 from dkv.client._concurrency.forks import keep_for_parent, notice_fork, register_fork_handler
@@ -214,6 +214,11 @@ class LoopDriver:
     def current_time(self) -> float:
         """Return `clock`, plus the seconds that were skipped."""
         return self.clock() + self._skipped_s
+
+    @property
+    def wall_clock(self) -> WallClock:
+        """The clock by which scheduled work is due."""
+        return self._engine.wall_clock
 
     def skip_time(self, seconds: float) -> None:
         """Advance `current_time`, as `MemoryCluster` does for a client that is disconnected."""

@@ -18,6 +18,8 @@ from dkv.recipes._discovery import AsyncDiscovery, Discovery
 from dkv.recipes._leader_task import AsyncLeadership, AsyncLeaderTask, Leadership, LeaderTask
 from dkv.recipes._read_write_lock import AsyncReadWriteLock, ReadWriteLock
 from dkv.recipes._registration import AsyncRegistration, Registration
+from dkv.recipes._scheduled_task.blocking import ScheduledRun, ScheduledTask
+from dkv.recipes._scheduled_task.task import AsyncScheduledRun, AsyncScheduledTask
 from dkv.recipes._semaphore import AsyncSemaphore, Semaphore
 from dkv.recipes._snapshot import CacheChange, CacheSnapshot
 from dkv.recipes._work_queue.blocking import Job, Worker, WorkQueue
@@ -33,6 +35,8 @@ __all__ = [
     "AsyncLeadership",
     "AsyncReadWriteLock",
     "AsyncRegistration",
+    "AsyncScheduledRun",
+    "AsyncScheduledTask",
     "AsyncSemaphore",
     "AsyncWorkQueue",
     "AsyncWorker",
@@ -45,6 +49,8 @@ __all__ = [
     "Leadership",
     "ReadWriteLock",
     "Registration",
+    "ScheduledRun",
+    "ScheduledTask",
     "Semaphore",
     "WorkQueue",
     "Worker",

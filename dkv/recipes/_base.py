@@ -57,7 +57,7 @@ class RetryPause(RetryLog):
         """Wait before the next attempt, after one that has failed with `error`."""
         self.record_failure(error)
         code = error.code if isinstance(error, RequestError) else None
-        if isinstance(error, Denied) or code is Code.LEASE_LIMIT_EXCEEDED:
+        if isinstance(error, Denied | Invalid) or code is Code.LEASE_LIMIT_EXCEEDED:
             await asyncio.sleep(_REJECTED_DELAY_S)
         elif code in (Code.QUOTA_EXCEEDED, Code.DISK_LOW):
             await asyncio.sleep(_NO_SPACE_DELAY_S)

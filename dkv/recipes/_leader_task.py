@@ -16,6 +16,8 @@ task therefore never overlap, and a successor does not start while a healthy lea
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, TypeVar
 
 from dkv import lowlevel
 from dkv.client import (
@@ -30,44 +32,49 @@ from dkv.client import (
 )
 from dkv.lowlevel import BackgroundRunner
 from dkv.recipes._base import AsyncBackgroundRecipe, Key, RetryPause, logger, to_bytes, to_text
-from dkv.recipes._blocking import BackgroundRecipe, get_background, in_thread
+from dkv.recipes._blocking import (
+    BackgroundRecipe,
+    get_background,
+    in_thread,
+    require_plain_function,
+)
 
 # The limit of the backoff. A run that lasts this long also resets it.
 _MAX_RESTART_DELAY_S = 30.0
 _SLOW_STOP_WARNING_S = 10.0
 
 
-class _LeadershipBase:
-    """The members that need no request."""
+class BaseLeadership:
+    """The members of a leadership or a scheduled run that need no request."""
 
-    def __init__(self, source: "AsyncLeaderPermit | AsyncLeadership") -> None:
+    def __init__(self, source: "AsyncLeaderPermit | BaseLeadership") -> None:
         self._source = source
 
     @property
     def token(self) -> int:
-        """The fencing token, which exceeds those of all earlier leaders."""
+        """The fencing token, which exceeds those of all earlier holders."""
         return self._source.token
 
     @property
     def held(self) -> Compare:
-        """A transaction condition that is true only during this leadership."""
+        """A transaction condition that is true only while this process holds the lock."""
         return self._source.held
 
     @property
     def remaining(self) -> float:
-        """Seconds for which the leadership is guaranteed not to expire, or 0 if it is over."""
+        """Seconds for which the lock is guaranteed not to expire, or 0 if it is not held."""
         return self._source.remaining
 
     def check(self) -> None:
-        """Check that this process still leads, without contacting the cluster.
+        """Check that this process still holds the lock, without contacting the cluster.
 
         Raises:
-            LeaseLost: The leadership is over.
+            LeaseLost: The lock was lost or released.
         """
         self._source.check()
 
 
-class AsyncLeadership(_LeadershipBase):
+class AsyncLeadership(BaseLeadership):
     """One period of leadership, which an `AsyncLeaderTask` passes to its function."""
 
     def __init__(self, permit: AsyncLeaderPermit) -> None:
@@ -86,7 +93,7 @@ class AsyncLeadership(_LeadershipBase):
         await self._permit.proclaim(value)
 
 
-class Leadership(_LeadershipBase):
+class Leadership(BaseLeadership):
     """One period of leadership, which a `LeaderTask` passes to its function.
 
     Attributes:
@@ -112,7 +119,48 @@ class Leadership(_LeadershipBase):
         self._background.run(self._inner.proclaim, value)
 
 
-class AsyncLeaderTask(AsyncBackgroundRecipe):
+class AsyncFunctionRecipe(AsyncBackgroundRecipe):
+    """A recipe that calls the application's function under a lock: a leader or scheduled task."""
+
+    def __init__(
+        self, kv: AsyncClient, description: str, function: Callable[[Any], Awaitable[object]]
+    ) -> None:
+        super().__init__(kv, description)
+        if not callable(function):
+            raise TypeError(f"{function!r} is not callable; pass the function without calling it")
+        self._function = function
+        self._cancelled_run: asyncio.Task[Any] | None = None
+
+    async def run(self, *, wait: bool = True) -> None:
+        """Run the task in the foreground, until it is closed or the caller is cancelled.
+
+        Args:
+            wait: As for `start`. If false, the task also outlasts an outage at its start.
+
+        Raises:
+            RequestError: The first request failed, or an error such as `Invalid` stopped the task.
+        """
+        if not wait and not self.running:
+            await self.start(wait=False)
+        async with self:
+            await self.wait_closed()
+
+    async def _stop_function(self, run: asyncio.Task[Any]) -> None:
+        """Cancel the function, and wait until it has finished."""
+        # A second cancellation would interrupt the function's cleanup.
+        if run is not self._cancelled_run:
+            self._cancelled_run = run
+            run.cancel()
+        while not run.done():
+            await asyncio.wait([run], timeout=_SLOW_STOP_WARNING_S)
+            if not run.done():
+                logger.warning("%s is still waiting for its function to stop", self._description)
+
+
+InnerT = TypeVar("InnerT", bound=AsyncFunctionRecipe)
+
+
+class AsyncLeaderTask(AsyncFunctionRecipe):
     """The asynchronous version of `LeaderTask`. It stops its function by cancelling it.
 
     Args:
@@ -138,17 +186,13 @@ class AsyncLeaderTask(AsyncBackgroundRecipe):
         ttl: float = 10.0,
         restart_delay: float = 1.0,
     ) -> None:
-        super().__init__(kv, f"leader task {to_text(to_bytes(name))!r}")
-        if not callable(function):
-            raise TypeError(f"{function!r} is not callable; pass the function without calling it")
+        super().__init__(kv, f"leader task {to_text(to_bytes(name))!r}", function)
         if not restart_delay > 0:
             message = f"`restart_delay` is {restart_delay!r}; pass a positive number of seconds"
             raise Invalid(Code.BAD_REQUEST, message)
-        self._function = function
         self._value = None if value is None else to_bytes(value)
         self._restart_delay = restart_delay
         self._backoff = restart_delay
-        self._cancelled_run: asyncio.Task[float] | None = None
         self._election = kv.election(name, ttl=ttl)
         self._permit: AsyncLeaderPermit | None = None
 
@@ -156,20 +200,6 @@ class AsyncLeaderTask(AsyncBackgroundRecipe):
     def is_leader(self) -> bool:
         """Whether this process is the leader."""
         return self._permit is not None and self._permit.remaining > 0
-
-    async def run(self, *, wait: bool = True) -> None:
-        """Run the task in the foreground, until it is closed or the caller is cancelled.
-
-        Args:
-            wait: As for `start`. If false, the task also outlasts an outage at its start.
-
-        Raises:
-            RequestError: The first request failed, or an error such as `Invalid` stopped the task.
-        """
-        if not wait and not self.running:
-            await self.start(wait=False)
-        async with self:
-            await self.wait_closed()
 
     def _is_waiting_for_caller(self) -> bool:
         # The function is cancelled only once, so nothing would interrupt a `close` in its cleanup.
@@ -235,19 +265,60 @@ class AsyncLeaderTask(AsyncBackgroundRecipe):
         self._backoff = self._restart_delay
         return self._restart_delay
 
-    async def _stop_function(self, run: asyncio.Task[float]) -> None:
-        """Cancel the function, and wait until it has finished."""
-        # A second cancellation would interrupt the function's cleanup.
-        if run is not self._cancelled_run:
-            self._cancelled_run = run
-            run.cancel()
-        while not run.done():
-            await asyncio.wait([run], timeout=_SLOW_STOP_WARNING_S)
-            if not run.done():
-                logger.warning("%s is still waiting for its function to stop", self._description)
+
+class FunctionRecipe(BackgroundRecipe[InnerT]):
+    """The blocking version of an `AsyncFunctionRecipe`, whose function runs on a thread."""
+
+    def __init__(
+        self, background: BackgroundRunner, inner: InnerT, function: Callable[[Any], object]
+    ) -> None:
+        super().__init__(background, inner)
+        require_plain_function(function)
+        self._function = function
+        self._function_thread: threading.Thread | None = None
+        self._start_thread = in_thread(background, self._call_function)
+
+    def run(self, *, wait: bool = True) -> None:
+        """Run the task in the foreground, until it is closed or the caller is interrupted.
+
+        Args:
+            wait: As for `start`. If false, the task also outlasts an outage at its start.
+
+        Raises:
+            RequestError: The first request failed, or an error such as `Invalid` stopped the task.
+        """
+        if not wait and not self.running:
+            self.start(wait=False)
+        with self:
+            self.wait_closed()
+
+    def close(self) -> None:
+        """Stop the task, wait until its function has returned, and release its lock.
+
+        If the function itself calls this, the call does not wait.
+        """
+        if threading.current_thread() is self._function_thread:
+            self._background.run_cleanup(self._start_closing)
+        else:
+            super().close()
+
+    async def _start_closing(self) -> None:
+        lowlevel.create_task(self._background.kv, self._inner.close())
+
+    def _call_function(self, argument: object) -> object:
+        self._function_thread = threading.current_thread()
+        return self._function(argument)
+
+    async def _run_function(self, argument: object, stopping: threading.Event) -> object:
+        result = self._start_thread(argument)
+        # A thread cannot be cancelled, so signal it and wait.
+        with suppress(asyncio.CancelledError):
+            await asyncio.wait([result])
+        stopping.set()
+        return await result
 
 
-class LeaderTask(BackgroundRecipe[AsyncLeaderTask]):
+class LeaderTask(FunctionRecipe[AsyncLeaderTask]):
     """Runs a function on a thread whenever this process is the leader of an election.
 
     The function must return once `leadership.stopping` is set. If renewals fail, that happens 10 %
@@ -278,57 +349,16 @@ class LeaderTask(BackgroundRecipe[AsyncLeaderTask]):
         restart_delay: float = 1.0,
     ) -> None:
         background = get_background(kv, self)
-        in_thread(background, function)  # Raises unless it is a plain function.
-        self._function = function
-        self._function_thread: threading.Thread | None = None
-        self._start_thread = in_thread(background, self._call_function)
         inner = AsyncLeaderTask(
             background.kv, name, self._lead, value=value, ttl=ttl, restart_delay=restart_delay
         )
-        super().__init__(background, inner)
+        super().__init__(background, inner, function)
 
     @property
     def is_leader(self) -> bool:
         """Whether this process is the leader."""
         return self._inner.is_leader
 
-    def run(self, *, wait: bool = True) -> None:
-        """Run the task in the foreground, until it is closed or the caller is interrupted.
-
-        Args:
-            wait: As for `start`. If false, the task also outlasts an outage at its start.
-
-        Raises:
-            RequestError: The first request failed, or an error such as `Invalid` stopped the task.
-        """
-        if not wait and not self.running:
-            self.start(wait=False)
-        with self:
-            self.wait_closed()
-
-    def close(self) -> None:
-        """Tell the function to stop, wait until it has returned, and resign.
-
-        If the function itself calls this, the call does not wait.
-        """
-        if threading.current_thread() is self._function_thread:
-            self._background.run_cleanup(self._start_closing)
-        else:
-            super().close()
-
-    async def _start_closing(self) -> None:
-        lowlevel.create_task(self._background.kv, self._inner.close())
-
-    def _call_function(self, leadership: Leadership) -> None:
-        self._function_thread = threading.current_thread()
-        self._function(leadership)
-
     async def _lead(self, inner: AsyncLeadership) -> None:
         leadership = Leadership(self._background, inner)
-        result = self._start_thread(leadership)
-        try:
-            await asyncio.wait([result])
-        finally:
-            # A thread cannot be cancelled, so signal it and wait.
-            leadership.stopping.set()
-            await result
+        await self._run_function(leadership, leadership.stopping)

@@ -11,6 +11,7 @@ from typing import Any, Self, TypedDict, TypeVar, Unpack
 import zmq
 
 from dkv._errors import Code, Misconfigured, Rejected
+from dkv._host.clock import WallClock, memory_cluster_clocks
 from dkv._host.process_identity import current_process
 from dkv._ids import INSECURE_PRINCIPAL
 from dkv._limits import MS
@@ -165,6 +166,9 @@ class MemoryCluster:
         then, or for an `AsyncClient`, as soon as its event loop has run. The time also counts
         towards `stale_after` for the caches of disconnected clients.
 
+        Timestamps and the scheduled tasks of this process follow the real time, plus all advances.
+        A run that has become due starts in the background; this does not wait for it.
+
         Args:
             seconds: The amount of time, from 0 to 1e9.
 
@@ -286,6 +290,8 @@ class MemoryCluster:
         self._close_clients()
         self._is_closed = True
         self._stopped.wait()
+        while self._addresses:
+            del memory_cluster_clocks[self._addresses.pop()]
         self._context.destroy(linger=0)
 
     @property
@@ -350,6 +356,9 @@ class MemoryCluster:
         listener.bind("tcp://127.0.0.1:*")
         address = listener.get_string(zmq.LAST_ENDPOINT).removeprefix("tcp://")
         self._addresses.append(address)
+        memory_cluster_clocks[address] = WallClock(
+            lambda: self._node.wall_ms() / 1_000, max_sleep_s=_POLL_MS / 1_000
+        )
         self._listeners.append(listener)
         return len(self._listeners) - 1
 

@@ -132,6 +132,10 @@ class MemoryNode:
             )
         )
 
+    def wall_ms(self) -> int:
+        """Return the Unix time for timestamps: the real one, plus what the caller has advanced."""
+        return _now().wall_ms + self.cluster_time_ms
+
     def idle_us(self) -> int:
         """Return the time until an actor's next timer is due."""
         return max(min([actor.deadline for actor in self._actors.values()]) - _now().us, 0)
@@ -220,7 +224,7 @@ class MemoryNode:
             term=1,
             kind=kind,
             cluster_time_ms=self.cluster_time_ms,
-            timestamp_ms=_now().wall_ms,
+            timestamp_ms=self.wall_ms(),
             payload=payload,
             checksum=NO_CHECKSUM,
         )

@@ -24,6 +24,7 @@ from typing import Any
 import zmq
 
 from dkv._errors import Code, Misconfigured, Rejected
+from dkv._host.clock import WallClock, memory_cluster_clocks
 from dkv._host.variables import read_variable
 from dkv._ids import parse_address, split_addresses
 from dkv._limits import MAX_MEMBERS, MAX_VALUE_BYTES, MS, NEVER_US, SECOND
@@ -206,6 +207,11 @@ class Engine:
     def _connect(self, endpoint_id: int, address: str) -> None:
         self.connections.connect(endpoint_id, address).maintain(self.retries.now_us)
         self.sockets_changed = True
+
+    @property
+    def wall_clock(self) -> WallClock:
+        """The system's clock, unless the cluster is a `MemoryCluster` of this process."""
+        return memory_cluster_clocks.get(self._addresses[0]) or WallClock(time.time)
 
     def fail(self, reason: str) -> None:
         """Fail all pending calls and close the sockets. The next call reconnects."""

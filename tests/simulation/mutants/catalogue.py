@@ -50,6 +50,7 @@ from tests.simulation.mutants.recipes import RECIPES
 from tests.simulation.mutants.recreated_cluster import RECREATED_CLUSTER
 from tests.simulation.mutants.restore import RESTORE
 from tests.simulation.mutants.rollback import ROLLBACK
+from tests.simulation.mutants.scheduled_task import SCHEDULED_TASK
 from tests.simulation.mutants.silent_leader import SILENT_LEADER
 from tests.simulation.mutants.space import SPACE
 from tests.simulation.mutants.watch_hints import WATCH_HINTS
@@ -982,6 +983,7 @@ CATALOGUE = (
     *PRODUCTION,
     *PROGRESS,
     *RECIPES,
+    *SCHEDULED_TASK,
     *BUSY_QUEUE,
     *BACKUP,
 )

@@ -8,6 +8,7 @@ from tests.simulation.recipes.cancellation import cancel_clients
 from tests.simulation.recipes.discovery import DiscoveryWorkload
 from tests.simulation.recipes.faults import kill_clients, kill_leaders, pause_clients
 from tests.simulation.recipes.leader_task import LeaderTaskWorkload
+from tests.simulation.recipes.scheduled_task import ScheduledTaskWorkload
 from tests.simulation.recipes.shared_locks import ReadWriteLockWorkload, SemaphoreWorkload
 from tests.simulation.recipes.work_queue import WorkQueueWorkload
 from tests.simulation.recipes.workload import Workload
@@ -16,6 +17,7 @@ WORKLOADS = (
     CacheWorkload,
     DiscoveryWorkload,
     LeaderTaskWorkload,
+    ScheduledTaskWorkload,
     SemaphoreWorkload,
     ReadWriteLockWorkload,
     WorkQueueWorkload,

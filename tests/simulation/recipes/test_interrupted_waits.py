@@ -20,6 +20,7 @@ from dkv.recipes import (
     AsyncLeaderTask,
     AsyncReadWriteLock,
     AsyncRegistration,
+    AsyncScheduledTask,
     AsyncSemaphore,
     AsyncWorkQueue,
 )
@@ -131,6 +132,9 @@ _HOLDERS: dict[str, Callable[[AsyncClient], Awaitable[None]]] = {
     "registration": lambda kv: _hold(AsyncRegistration(kv, "name", "host", ttl=_TTL_S)),
     "registration_without_waiting": _register_without_waiting,
     "leader_task": lambda kv: _hold(AsyncLeaderTask(kv, "name", _work, ttl=_TTL_S)),
+    "scheduled_task": lambda kv: _hold(
+        AsyncScheduledTask(kv, "name", _work, every=0.01, ttl=_TTL_S)
+    ),
     "claim": _claim,
     "worker": lambda kv: _hold(AsyncWorkQueue(kv, "queue", ttl=_TTL_S).worker(_work)),
 }

@@ -19,6 +19,7 @@ from functools import partial
 from random import Random
 from typing import Any, Self, TypeVar
 
+from dkv._host.clock import WallClock
 from dkv._limits import INT_MAX, MS, NEVER_US, SECOND
 from dkv.client import AsyncClient
 from dkv.client._connection_state import ConnectionMonitor
@@ -30,7 +31,7 @@ from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import FromClient
 from tests.support.simulator.uplink import Uplink
 from tests.support.simulator.virtual_loop import VirtualLoop
-from tests.support.simulator.world import World
+from tests.support.simulator.world import EPOCH_MS, World
 
 T = TypeVar("T")
 _RECONNECT_INTERVAL_US = 250 * MS  # How often the client detects closed connections and reconnects.
@@ -76,6 +77,10 @@ class SimulatedEngine:
         self.reply_us = 200
         self.reply_loss = 0.0
         self.received_bytes = 0
+        self.wall_offset_s = 0.0  # How far the process's wall clock is ahead.
+        self.wall_clock = WallClock(
+            lambda: EPOCH_MS / 1_000 + world.now_us / SECOND + self.wall_offset_s
+        )
         self._links: dict[bool, Uplink] = {}  # For replies (True) and for requests, if limited.
         self.on_activity: Any = None  # Notifies the client that there may be requests to flush.
         # The incarnation (restart counter) of each endpoint's node, or 0 while disconnected.

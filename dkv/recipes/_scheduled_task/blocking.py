@@ -1,0 +1,99 @@
+"""The scheduled task for `Client`."""
+
+import inspect
+from collections.abc import Callable
+
+from dkv.client import Client
+from dkv.lowlevel import BackgroundRunner
+from dkv.recipes._base import Key
+from dkv.recipes._blocking import get_background
+from dkv.recipes._leader_task import BaseLeadership, FunctionRecipe
+from dkv.recipes._scheduled_task.task import AsyncScheduledRun, AsyncScheduledTask
+
+
+class ScheduledRun(BaseLeadership):
+    """One attempt of a run, which a `ScheduledTask` passes to its function.
+
+    Attributes:
+        due: When the run was due, as an aware datetime in the task's time zone.
+        attempt: The number of this attempt, from 1.
+        stopping: A `threading.Event` that is set when the function must end, because the lease is
+            lost, or the task is being closed and `shutdown_timeout` has passed. A function that
+            returns has finished the run, so raise an exception to give up.
+    """
+
+    def __init__(self, background: BackgroundRunner, inner: AsyncScheduledRun) -> None:
+        super().__init__(inner)
+        self.due = inner.due
+        self.attempt = inner.attempt
+        self.stopping = background.create_event(set_on_fork=True)
+
+
+class ScheduledTask(FunctionRecipe[AsyncScheduledTask]):
+    """Runs a function on a schedule, on one of the replicas that have started this task.
+
+    The last run is recorded in dkv, so a run that is due during a deployment or an outage is made
+    up. Of several missed runs, only the latest is. By default, no run starts twice::
+
+        task = ScheduledTask(kv, "jobs/invoices", send_invoices, cron="0 2 * * *")
+        task.start(wait=False)
+
+    Args:
+        kv: The client, which needs write access to the key `name` and the prefix `name/`.
+        name: The key of the task's record. `start` raises `Invalid` if it holds anything else.
+        function: Called with a `ScheduledRun`, on a separate thread. If it raises, the exception is
+            logged, and the attempt has failed.
+        cron: A cron expression with five fields, or with six, of which the first is the second.
+        every: Instead of `cron`, run at each multiple of this many seconds since the Unix epoch.
+        timezone: The time zone of `cron`, such as "Europe/Berlin".
+        ttl: Seconds after which the others notice that a replica has died in mid-run. If dkv is
+            unreachable for most of this time, the function is told to stop.
+        max_attempts: How often a run may start if its function raises or its process dies. Retries
+            end when the next run is due.
+        retry_delay: Seconds between a failed attempt and the next.
+        max_delay: Skip a run whose first attempt would be more than this many seconds late.
+            Default: no limit.
+        shutdown_timeout: Seconds for which closing the task lets a run continue, before it tells
+            the function to stop.
+
+    Raises:
+        Invalid: `name` is empty, a number is out of range, or the schedule or time zone is invalid.
+    """
+
+    def __init__(
+        self,
+        kv: Client,
+        name: Key,
+        function: Callable[[ScheduledRun], object],
+        *,
+        cron: str | None = None,
+        every: float | None = None,
+        timezone: str = "UTC",
+        ttl: float = 10.0,
+        max_attempts: int = 1,
+        retry_delay: float = 5.0,
+        max_delay: float | None = None,
+        shutdown_timeout: float = 5.0,
+    ) -> None:
+        background = get_background(kv, self)
+        inner = AsyncScheduledTask(
+            background.kv,
+            name,
+            self._run_attempt,
+            cron=cron,
+            every=every,
+            timezone=timezone,
+            ttl=ttl,
+            max_attempts=max_attempts,
+            retry_delay=retry_delay,
+            max_delay=max_delay,
+            shutdown_timeout=shutdown_timeout,
+        )
+        super().__init__(background, inner, function)
+
+    async def _run_attempt(self, inner: AsyncScheduledRun) -> None:
+        run = ScheduledRun(self._background, inner)
+        # The work has not been done, so the run must not be recorded as a success.
+        if inspect.iscoroutine(result := await self._run_function(run, run.stopping)):
+            result.close()
+            raise TypeError("the function returned a coroutine; use AsyncScheduledTask")

@@ -1,0 +1,328 @@
+"""`AsyncScheduledTask`: waits for each run, competes for it, and calls the function.
+
+Everything that happens under a lock is a *turn*. A turn has its own asyncio task, so that `close`
+cannot interrupt it between a claim and its outcome.
+"""
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+from msgspec.structs import replace
+
+from dkv import lowlevel
+from dkv.client import (
+    AsyncClient,
+    AsyncElection,
+    AsyncLeaderPermit,
+    Code,
+    Invalid,
+    RequestError,
+    Uncertain,
+)
+from dkv.recipes._base import (
+    CURABLE_ERRORS,
+    RETRY_DELAY_S,
+    Key,
+    RetryPause,
+    invoke,
+    logger,
+    name_prefix,
+    to_text,
+)
+from dkv.recipes._leader_task import AsyncFunctionRecipe, BaseLeadership
+from dkv.recipes._permit import wait_for_change
+from dkv.recipes._scheduled_task.planner import Planner
+from dkv.recipes._scheduled_task.record import Attempt, Record, RecordStore, StoredRecord
+from dkv.recipes._scheduled_task.schedule import parse_schedule
+from dkv.recipes._work_queue.retry_policy import check_count, check_seconds
+
+# A recorded due time only rises, so one that is far ahead would stop all replicas until then.
+_MAX_CLOCK_LEAD = timedelta(seconds=60)
+
+# The work of a turn. It gets the permit, and a time that is safe to record.
+_Turn = Callable[[AsyncLeaderPermit, datetime], Awaitable[None]]
+
+
+class _ClockError(Invalid):
+    """Two clocks disagree by too much."""
+
+    def __init__(self, now: datetime, comparison: str) -> None:
+        super().__init__(
+            Code.BAD_REQUEST, f"this host's clock is at {now.isoformat()}, but {comparison}"
+        )
+
+
+class AsyncScheduledRun(BaseLeadership):
+    """One attempt of a run, which an `AsyncScheduledTask` passes to its function.
+
+    Attributes:
+        due: When the run was due, as an aware datetime in the task's time zone.
+        attempt: The number of this attempt, from 1.
+    """
+
+    def __init__(self, permit: AsyncLeaderPermit, due: datetime, attempt: int) -> None:
+        super().__init__(permit)
+        self.due = due
+        self.attempt = attempt
+
+
+class AsyncScheduledTask(AsyncFunctionRecipe):
+    """The asynchronous version of `ScheduledTask`, which describes the arguments.
+
+    Its function is a coroutine function, which gets an `AsyncScheduledRun`. The task stops it by
+    cancelling it. It must not block the event loop, which renews the run's lease::
+
+        async with AsyncScheduledTask(kv, "jobs/cleanup", clean_up, every=60):
+            await serve()
+    """
+
+    def __init__(
+        self,
+        kv: AsyncClient,
+        name: Key,
+        function: Callable[[AsyncScheduledRun], Awaitable[object]],
+        *,
+        cron: str | None = None,
+        every: float | None = None,
+        timezone: str = "UTC",
+        ttl: float = 10.0,
+        max_attempts: int = 1,
+        retry_delay: float = 5.0,
+        max_delay: float | None = None,
+        shutdown_timeout: float = 5.0,
+    ) -> None:
+        self._prefix = name_prefix(name)
+        key = self._prefix[:-1]
+        super().__init__(kv, f"scheduled task {to_text(key)!r}", function)
+        kv.lease(ttl)  # This validates the TTL without a request.
+        max_delay = math.inf if max_delay is None else max_delay
+        check_count("max_attempts", max_attempts)
+        check_seconds("retry_delay", retry_delay)
+        check_seconds("shutdown_timeout", shutdown_timeout)
+        check_seconds("max_delay", max_delay)
+        if not max_delay:
+            message = "`max_delay` is 0, which would skip every run; allow at least a few seconds"
+            raise Invalid(Code.BAD_REQUEST, message)
+        schedule = parse_schedule(cron, every, timezone)
+        self._planner = Planner(schedule, max_attempts, retry_delay, max_delay)
+        self._store = RecordStore(kv, key)
+        self._ttl = ttl
+        self._shutdown_timeout = shutdown_timeout
+        self._pause = RetryPause(kv, f"run {self._description}")
+        self._reset_state()
+
+    def _reset_state(self) -> None:
+        self._is_stopping = False
+        self._call: asyncio.Task[Attempt] | None = None
+        # From when the schedule applies, if the record turns out to be missing or to have another.
+        self._checked_at = self._now()
+        # This replica's place in its own schedule, or None until it has stored that schedule.
+        self._handled_until: datetime | None = None
+
+    def _now(self) -> datetime:
+        return datetime.fromtimestamp(lowlevel.wall_time(self._kv), UTC)
+
+    def _is_waiting_for_caller(self) -> bool:
+        return self._call is asyncio.current_task()
+
+    # -- following the schedule ------------------------------------------------------------------
+    async def _run(self) -> None:
+        self._reset_state()
+        while True:
+            try:
+                await self._step()
+            except RequestError as error:
+                # A wrong clock may be another host's, and must not keep an application down.
+                if not self._is_ready and not isinstance(error, _ClockError):
+                    raise
+                self._set_ready()
+                await self._pause.after(error)
+
+    async def _step(self) -> None:
+        """Read the record, and then wait for the next run, or try to change the record."""
+        stored = await self._store.read()
+        record = stored.record
+        now = self._now()
+        if record and record.handled_until > now + _MAX_CLOCK_LEAD:
+            raise _ClockError(
+                now,
+                f"the task's record has reached {record.handled_until.isoformat()}; correct this "
+                "clock, or delete the task's key if its time is wrong",
+            )
+        if record and record.schedule == self._planner.schedule.description:
+            self._handled_until = record.handled_until
+        if record is None or self._handled_until is None:
+            # This has a lock of its own, so that a start does not wait for a long run.
+            await self._compete(b".starting", stored, partial(self._store_schedule, stored))
+            return
+        self._set_ready()
+        record = self._planner.adopt(record, since=self._handled_until)
+        self._checked_at = now
+        if now < (wake_time := self._planner.wake_time(record, now)):
+            self._pause.record_success()
+            await lowlevel.sleep_until(self._kv, wake_time.timestamp())
+        else:
+            await self._compete(b".running", stored, partial(self._advance, stored, record))
+
+    async def _compete(self, lock_name: bytes, stored: StoredRecord, work: _Turn) -> None:
+        """Take a turn if the lock is free, or else wait until its holder has finished."""
+        # Nobody queues for the lock, where a dead waiter would delay the next run.
+        lock = self._kv.election(self._prefix + lock_name, ttl=self._ttl)
+        turn = asyncio.create_task(self._try_turn(lock, work))
+        # After `close`, nobody is left to hear that a request has failed.
+        turn.add_done_callback(lambda turn: turn.cancelled() or turn.exception())
+        try:
+            await asyncio.wait([turn])
+        except asyncio.CancelledError:
+            await self._end_turn(turn)
+            raise
+        if turn.result():
+            return
+        if holder := await lock.leader():
+            revision = max(stored.store_revision, holder.mod_revision)
+            await wait_for_change(self._kv, revision, self._pause, key=holder.key)
+        else:
+            await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _end_turn(self, turn: asyncio.Task[bool]) -> None:
+        """Give the function time to finish, and then the turn to record its outcome."""
+        self._is_stopping = True
+        if (call := self._call) and not call.done():
+            logger.info("%s is closing, and waits for its run", self._description)
+            await asyncio.wait([call], timeout=self._shutdown_timeout)
+            await self._stop_function(call)
+        await asyncio.wait([turn], timeout=self._kv.timeout)
+        turn.cancel()
+
+    # -- a turn ----------------------------------------------------------------------------------
+    async def _try_turn(self, lock: AsyncElection, work: _Turn) -> bool:
+        """Return False if the lock is taken."""
+        asked_at = self._now()
+        permit = await lock.campaign(lowlevel.default_lock_value(self._kv), timeout=0)
+        if permit is None:
+            return False
+        try:
+            if own_key := await lock.leader():
+                locked_at = datetime.fromtimestamp(own_key.timestamp_ms / 1_000, UTC)
+                if asked_at > locked_at + _MAX_CLOCK_LEAD:
+                    raise _ClockError(
+                        asked_at,
+                        f"that of dkv's leader is at {locked_at.isoformat()}; synchronise them",
+                    )
+                # If the clock has jumped since, the next turn checks it again.
+                now = self._now()
+                if now <= locked_at + _MAX_CLOCK_LEAD and not self._is_stopping:
+                    await work(permit, now)
+        finally:
+            await permit.release()
+        return True
+
+    async def _store_schedule(
+        self, stored: StoredRecord, permit: AsyncLeaderPermit, now: datetime
+    ) -> None:
+        record = self._planner.adopt(stored.record, since=min(self._checked_at, now))
+        if await self._store.write(record, stored, permit.held):
+            self._handled_until = record.handled_until
+            logger.info(
+                "%s has the new schedule %r, and is next due at %s",
+                self._description,
+                record.schedule,
+                record.next_due.isoformat(),
+            )
+
+    async def _advance(
+        self, stored: StoredRecord, record: Record, permit: AsyncLeaderPermit, now: datetime
+    ) -> None:
+        """Write the next record, and make the attempt that it claims, if any."""
+        if now < self._planner.wake_time(record, now):  # The clock has stepped back.
+            return
+        host = lowlevel.default_lock_value(self._kv)
+        updated = self._planner.advance(record, now, host, permit.token)
+        last = updated.last_run
+        claim = last if last and last.outcome == "running" else None
+        try:
+            if not await self._store.write(updated, stored, permit.held):
+                return
+        except Uncertain:
+            self._log_losses(record, updated)
+            if claim:
+                await self._record_outcome(replace(claim, outcome="released"), stored)
+            raise
+        self._pause.record_success()
+        self._log_losses(record, updated)
+        if claim:
+            await self._record_outcome(await self._attempt(claim, permit), stored)
+
+    def _log_losses(self, before: Record, after: Record) -> None:
+        if (skipped := after.skipped) and skipped != before.skipped:
+            logger.warning(
+                "%s skips the runs that were due from %s to %s, because none could start in time",
+                self._description,
+                skipped.first.isoformat(),
+                skipped.last.isoformat(),
+            )
+        if (last := before.last_run) and last.outcome == "running":
+            logger.error(
+                "%s: %s was interrupted, because %s has died or lost its lease",
+                self._description,
+                last,
+                last.host,
+            )
+
+    async def _record_outcome(self, attempt: Attempt, before_claim: StoredRecord) -> None:
+        action = f"record the outcome {attempt.outcome!r} of {self._description}"
+        pause = RetryPause(self._kv, action)
+        try:
+            while True:
+                try:
+                    await self._store.finish(attempt, before_claim)
+                    break
+                except CURABLE_ERRORS as error:
+                    await pause.after(error)
+        except (RequestError, asyncio.CancelledError):
+            logger.warning("could not %s, so %s may count as interrupted", action, attempt)
+            raise
+        pause.record_success()
+
+    # -- calling the function --------------------------------------------------------------------
+    async def _attempt(self, claim: Attempt, permit: AsyncLeaderPermit) -> Attempt:
+        """Run the function until it ends, and stop it if the lock is lost."""
+        started_s = lowlevel.current_time(self._kv)
+        call = self._call = asyncio.create_task(self._call_function(claim, permit))
+        loss = asyncio.create_task(permit.lost.wait())
+        warning = asyncio.create_task(self._warn_if_overdue(claim))
+        try:
+            await asyncio.wait([call, loss], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            loss.cancel()
+            warning.cancel()
+            await self._stop_function(call)
+        # The wall clock was checked only at the start.
+        duration = timedelta(seconds=lowlevel.current_time(self._kv) - started_s)
+        ended = replace(claim, outcome="released") if call.cancelled() else call.result()
+        return replace(ended, finished_at=claim.started_at + duration)
+
+    async def _call_function(self, claim: Attempt, permit: AsyncLeaderPermit) -> Attempt:
+        # The process may have been paused or closed since it sent the claim.
+        if not permit.remaining or self._is_stopping:
+            return replace(claim, outcome="released")
+        logger.info("%s: %s is starting", self._description, claim)
+        due = claim.due.astimezone(self._planner.schedule.zone)
+        try:
+            await invoke(self._function, AsyncScheduledRun(permit, due, claim.attempt))
+        except asyncio.CancelledError:
+            logger.error("%s: %s was cancelled", self._description, claim)
+            return replace(claim, outcome="interrupted")
+        except Exception as error:
+            logger.exception("%s: %s has failed", self._description, claim)
+            return replace(claim, outcome="failed", error=type(error).__name__)
+        logger.info("%s: %s has succeeded", self._description, claim)
+        return replace(claim, outcome="succeeded")
+
+    async def _warn_if_overdue(self, claim: Attempt) -> None:
+        next_due = self._planner.schedule.next_after(claim.due)
+        await lowlevel.sleep_until(self._kv, next_due.timestamp())
+        logger.warning("%s: the next run is due, and waits for %s", self._description, claim)

@@ -1,0 +1,457 @@
+"""One scenario for each thing that a scheduled task promises, with a fault aimed at a run.
+
+Runs are due every 10 seconds. Times are seconds since the start of the simulation.
+"""
+
+import asyncio
+import json
+import logging
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from datetime import datetime
+from functools import wraps
+from io import StringIO
+from typing import Any, NamedTuple
+
+from dkv import Invalid
+from dkv._limits import MS, SECOND
+from dkv.recipes import AsyncScheduledRun, AsyncScheduledTask
+from tests.support.simulator.client_process import ClientProcess
+from tests.support.simulator.world import EPOCH_MS, World
+
+_START_S = EPOCH_MS // 1_000
+_YEAR_S = 365 * 86_400
+SCENARIOS: list[Callable[[int], None]] = []
+
+
+class Replica(ClientProcess):
+    task: AsyncScheduledTask
+
+
+class Start(NamedTuple):
+    due: float
+    attempt: int
+    at: float
+    replica: Replica
+
+
+class Fleet:
+    """The replicas of one task, whose function takes `work_s` and then raises `error`, if any."""
+
+    def __init__(self, seed: int, stack: ExitStack) -> None:
+        self.world = World(seed, names=["n1"], traced=False)
+        self.world.serve()
+        self.admin = stack.enter_context(ClientProcess(self.world, "admin"))
+        self.starts: list[Start] = []
+        self.cancelled_at: list[float] = []
+        self.work_s = 1.0
+        self.error: Exception | None = None
+        self._stack = stack
+        self._replica_count = 0
+        self._log = StringIO()
+        handler = logging.StreamHandler(self._log)
+        logging.getLogger("dkv.recipes").addHandler(handler)
+        stack.callback(logging.getLogger("dkv.recipes").removeHandler, handler)
+
+    def deploy(self, *, ahead_s: float = 0, wait: bool = True, **options: Any) -> Replica:
+        async def work(run: AsyncScheduledRun) -> None:
+            self.starts.append(
+                Start(run.due.timestamp() - _START_S, run.attempt, self.now, replica)
+            )
+            try:
+                await asyncio.sleep(self.work_s)
+            except asyncio.CancelledError:
+                self.cancelled_at.append(self.now)
+                raise
+            if self.error:
+                raise self.error
+
+        self._replica_count += 1
+        replica = self._stack.enter_context(Replica(self.world, f"web-{self._replica_count}"))
+        replica.engine.wall_offset_s = ahead_s
+        options = {"every": 10, "ttl": 3, "retry_delay": 1} | options
+        replica.task = AsyncScheduledTask(replica.kv, "job", work, **options)
+        replica.run(replica.task.start(wait=wait))
+        return replica
+
+    def run_to(self, seconds: float) -> None:
+        self.world.run(int((seconds - self.now) * SECOND))
+
+    def run_to_claim(self) -> None:
+        """Stop when a claim has been applied, and its replica does not know that yet."""
+        self.world.run_until(lambda: self.outcomes, 15 * SECOND)
+
+    def delay_claim(self, replica: Replica, until: float) -> None:
+        send = replica.engine.send
+
+        def delay_or_send(endpoint: int, frame: bytes) -> bool:
+            if b'"running"' not in frame or self.now > 10.4:
+                return send(endpoint, frame)
+            self.world.at(int(until * SECOND), send, endpoint, frame)
+            return True
+
+        replica.engine.send = delay_or_send
+
+    @property
+    def now(self) -> float:
+        return self.world.now_us / SECOND
+
+    @property
+    def log(self) -> str:
+        return self._log.getvalue()
+
+    @property
+    def runs(self) -> list[tuple[float, int]]:
+        return [(start.due, start.attempt) for start in self.starts]
+
+    @property
+    def records(self) -> list[dict[str, Any]]:
+        changes = self.world.all_versions.values()
+        return [json.loads(change.value) for change in changes if change.key == b"job"]
+
+    @property
+    def outcomes(self) -> list[str]:
+        return [record["last_run"]["outcome"] for record in self.records if "last_run" in record]
+
+    @property
+    def skipped(self) -> list[float]:
+        return [_seconds(time) for time in self.records[-1].get("skipped", {}).values()]
+
+
+def _seconds(time: str) -> float:
+    return datetime.fromisoformat(time).timestamp() - _START_S
+
+
+def _scenario(check: Callable[[Fleet], None]) -> Callable[[int], None]:
+    @wraps(check)
+    def run(seed: int) -> None:
+        with ExitStack() as stack:
+            check(Fleet(seed, stack))
+
+    SCENARIOS.append(run)
+    return run
+
+
+@_scenario
+def racing_replicas_start_one_run_and_then_idle(fleet: Fleet) -> None:
+    fleet.work_s = 0
+    for latency_ms in (0, 0, 100):
+        fleet.deploy().engine.reply_us += latency_ms * MS
+    fleet.run_to(12)
+    assert fleet.runs == [(10, 1)]
+    assert 10 <= fleet.starts[0].at < 10.1
+    assert fleet.outcomes == ["running", "succeeded"]
+    change_count = len(fleet.world.all_versions)
+    fleet.run_to(19)
+    assert len(fleet.world.all_versions) == change_count
+    assert not fleet.world.call("n1", "leases").result[0]
+    assert not fleet.log
+
+
+@_scenario
+def claim_with_a_lost_response_is_given_back(fleet: Fleet) -> None:
+    replica = fleet.deploy(ttl=10)
+    replica.kv.timeout = 0.5
+    fleet.delay_claim(replica, until=10.2)
+    fleet.run_to(10.1)
+    replica.engine.can_receive = False
+    fleet.run_to(12)
+    replica.heal()
+    fleet.run_to(16)
+    assert fleet.runs == [(10, 1)]
+    assert fleet.outcomes == ["running", "released", "running", "succeeded"]
+
+
+@_scenario
+def claim_that_arrives_after_its_timeout_fails(fleet: Fleet) -> None:
+    replica = fleet.deploy()
+    replica.kv.timeout = 0.5
+    fleet.delay_claim(replica, until=10.85)
+    fleet.run_to(10.5)
+    replica.engine.reply_us = 200 * MS  # The claim arrives just after the read that looks for it.
+    fleet.run_to(18)
+    assert fleet.runs == [(10, 1)]
+
+
+@_scenario
+def claim_that_outlives_its_lock_fails(fleet: Fleet) -> None:
+    replica = fleet.deploy()
+    fleet.delay_claim(replica, until=10.2)
+    fleet.run_to(10.1)
+    fleet.admin.run(fleet.admin.kv.delete_prefix("job/"))
+    fleet.run_to(13)
+    assert fleet.outcomes == ["running", "succeeded"]
+
+
+@_scenario
+def replica_that_is_paused_after_its_claim_gives_it_back(fleet: Fleet) -> None:
+    replica = fleet.deploy()
+    fleet.run_to_claim()
+    replica.loop.suspend(4 * SECOND)
+    fleet.deploy()
+    fleet.run_to(17)
+    assert fleet.runs == [(10, 1)]
+    assert fleet.outcomes == ["running", "interrupted", "released", "running", "succeeded"]
+
+
+@_scenario
+def claim_is_given_back_at_close_and_can_be_skipped(fleet: Fleet) -> None:
+    replica = fleet.deploy()
+    fleet.run_to_claim()
+    replica.run(replica.task.close())
+    fleet.run_to(14)
+    fleet.deploy(max_delay=3)
+    fleet.run_to(15)
+    assert (fleet.runs, fleet.skipped) == ([], [10, 10])
+    assert fleet.log.count("skips the runs") == 1
+    assert fleet.outcomes == ["running", "released", "released"]
+
+
+@_scenario
+def death_between_runs_delays_nothing(fleet: Fleet) -> None:
+    for _ in range(2):
+        fleet.deploy(ttl=60)
+    fleet.run_to(19.9)
+    fleet.starts[0].replica.kill()
+    fleet.run_to(20.1)
+    assert fleet.runs == [(10, 1), (20, 1)]
+
+
+@_scenario
+def run_is_made_up_after_an_outage_since_the_start(fleet: Fleet) -> None:
+    fleet.world.kill("n1")
+    fleet.deploy(wait=False)
+    fleet.run_to(12)
+    assert "cannot run scheduled task 'job'" in fleet.log
+    fleet.world.start("n1")
+    fleet.run_to(16)
+    assert fleet.runs == [(10, 1)]
+
+
+@_scenario
+def only_the_latest_run_of_a_year_is_made_up(fleet: Fleet) -> None:
+    fleet.run_to(3)
+    fleet.deploy(every=None, cron="* * * * * *").kill()
+    fleet.world.nodes["n1"].wall_offset_ms = _YEAR_S * 1_000
+    fleet.deploy(every=None, cron="* * * * * *", ahead_s=_YEAR_S)
+    fleet.run_to(3.9)
+    assert (fleet.runs, fleet.skipped) == ([(_YEAR_S + 3, 1)], [4, _YEAR_S + 2])
+    assert "skips the runs" in fleet.log
+
+
+@_scenario
+def run_beyond_max_delay_is_skipped(fleet: Fleet) -> None:
+    fleet.deploy().kill()
+    fleet.run_to(14)
+    fleet.deploy(max_delay=3)
+    fleet.run_to(21)
+    assert (fleet.runs, fleet.skipped) == ([(20, 1)], [10, 10])
+
+
+@_scenario
+def failed_run_is_retried_up_to_max_attempts(fleet: Fleet) -> None:
+    fleet.error = ValueError("hunter2")
+    for _ in range(2):
+        fleet.deploy(max_attempts=2)
+    fleet.run_to(19)
+    assert fleet.runs == [(10, 1), (10, 2)]
+    assert 12 < fleet.starts[1].at < 12.2
+    assert fleet.records[-1]["last_run"]["error"] == "ValueError"
+    assert "hunter2" not in str(fleet.records)
+    assert fleet.log.count("has failed") == 2
+
+
+@_scenario
+def retries_end_when_the_next_run_is_due(fleet: Fleet) -> None:
+    fleet.error = ValueError()
+    fleet.deploy(max_attempts=9, retry_delay=6)
+    fleet.run_to(20.5)
+    assert fleet.runs == [(10, 1), (10, 2), (20, 1)]
+
+
+def _kill_in_mid_run(fleet: Fleet, max_attempts: int) -> None:
+    for _ in range(3):
+        fleet.deploy(max_attempts=max_attempts)
+    fleet.run_to(10.5)
+    fleet.starts[0].replica.kill()
+    fleet.run_to(13.6)
+    assert fleet.outcomes == ["running", "interrupted"]
+    assert fleet.log.count("has died") == 1
+    fleet.run_to(19)
+
+
+@_scenario
+def death_in_mid_run_is_recorded(fleet: Fleet) -> None:
+    _kill_in_mid_run(fleet, max_attempts=1)
+    assert fleet.runs == [(10, 1)]
+
+
+@_scenario
+def death_in_mid_run_is_retried(fleet: Fleet) -> None:
+    _kill_in_mid_run(fleet, max_attempts=3)
+    assert fleet.runs == [(10, 1), (10, 2)]
+
+
+@_scenario
+def close_gives_the_run_its_shutdown_timeout(fleet: Fleet) -> None:
+    for due, timeout, outcome in (10, 2, "succeeded"), (20, 0.2, "interrupted"):
+        replica = fleet.deploy(shutdown_timeout=timeout)
+        fleet.run_to(due + 0.5)
+        replica.run(replica.task.close())
+        assert fleet.outcomes[-1] == outcome
+        assert not fleet.world.call("n1", "leases").result[0]
+
+
+@_scenario
+def lost_lease_stops_the_function_and_spares_the_retry(fleet: Fleet) -> None:
+    fleet.work_s = 60
+    for _ in range(2):
+        fleet.deploy(max_attempts=2)
+    fleet.run_to(10.5)
+    fleet.starts[0].replica.partition()
+    fleet.run_to(13)
+    assert fleet.cancelled_at
+    fleet.run_to(15)
+    fleet.starts[0].replica.heal()
+    fleet.run_to(19)
+    assert fleet.outcomes == ["running", "interrupted", "running"]
+
+
+@_scenario
+def outcome_is_recorded_after_an_outage(fleet: Fleet) -> None:
+    for _ in range(2):
+        fleet.deploy(max_attempts=2, retry_delay=5)
+    fleet.run_to(10.5)
+    fleet.starts[0].replica.partition()
+    fleet.run_to(17)
+    fleet.starts[0].replica.heal()
+    fleet.run_to(19.5)
+    assert fleet.outcomes == ["running", "interrupted", "succeeded"]
+
+
+@_scenario
+def close_tries_to_record_for_one_timeout(fleet: Fleet) -> None:
+    replica = fleet.deploy(ttl=60)
+    fleet.run_to(10.5)
+    fleet.world.kill("n1")
+    fleet.run_to(12)
+    replica.run(replica.task.close())
+    assert 17 <= fleet.now < 17.1
+    assert "could not record the outcome 'succeeded'" in fleet.log
+
+
+@_scenario
+def next_run_waits_for_a_long_one_but_a_start_does_not(fleet: Fleet) -> None:
+    fleet.work_s = 12
+    fleet.deploy()
+    fleet.run_to(11)
+    fleet.deploy(every=20)
+    assert fleet.now < 12
+    fleet.run_to(23)
+    assert fleet.runs == [(10, 1), (20, 1)]
+    assert 22 < fleet.starts[1].at < 22.2
+    assert "the next run is due, and waits" in fleet.log
+
+
+@_scenario
+def changed_schedule_makes_nothing_up(fleet: Fleet) -> None:
+    fleet.error = ValueError()
+    old = fleet.deploy()
+    fleet.run_to(15)
+    old.kill()
+    fleet.deploy(every=7, max_attempts=2)  # Due at 13 and 20.
+    fleet.run_to(20.5)
+    assert fleet.runs == [(10, 1), (20, 1)]
+
+
+@_scenario
+def each_replica_follows_its_own_schedule(fleet: Fleet) -> None:
+    fleet.run_to(5)
+    fleet.deploy()
+    fleet.deploy(every=4)
+    fleet.run_to(22)
+    assert [start.due for start in fleet.starts] == [8, 10, 12, 16, 20]
+    assert len(fleet.records) == 2 + 2 * 5
+
+
+@_scenario
+def clock_that_is_ahead_records_nothing(fleet: Fleet) -> None:
+    replica = fleet.deploy(ahead_s=3_600)
+    assert not fleet.records
+    assert "T09:00" in fleet.log
+    assert "that of dkv's leader is at 2027-01-15T08:00" in fleet.log
+    replica.engine.wall_offset_s = 0
+    fleet.run_to(10.5)
+    replica.engine.wall_offset_s = 3_600
+    fleet.deploy()
+    fleet.run_to(22)
+    assert fleet.runs == [(10, 1), (20, 1)]
+    assert "T09" not in str(fleet.records)
+
+
+@_scenario
+def clock_that_steps_under_the_lock_claims_nothing(fleet: Fleet) -> None:
+    replica = fleet.deploy()
+    for due, step_s in (10, 3_600), (20, -30):
+        fleet.run_to(due + 0.001)
+        replica.engine.wall_offset_s = step_s
+        fleet.run_to(due + 1)
+        assert len(fleet.runs) == due // 10 - 1
+        replica.engine.wall_offset_s = 0
+
+
+@_scenario
+def leader_whose_clock_is_behind_delays_the_run(fleet: Fleet) -> None:
+    fleet.deploy()
+    fleet.world.nodes["n1"].wall_offset_ms = -61_000
+    fleet.run_to(12)
+    assert not fleet.runs
+    fleet.world.nodes["n1"].wall_offset_ms = -59_000
+    fleet.run_to(16)
+    assert fleet.runs == [(10, 1)]
+
+
+@_scenario
+def record_from_the_future_is_reported(fleet: Fleet) -> None:
+    fleet.deploy().kill()
+    fleet.deploy(ahead_s=-3_600)
+    assert "record has reached" in fleet.log
+
+
+@_scenario
+def wait_follows_the_wall_clock(fleet: Fleet) -> None:
+    replica = fleet.deploy()
+    replica.loop.suspend(5 * SECOND)
+    fleet.run_to(10.1)
+    assert fleet.runs == [(10, 1)]
+    fleet.run_to(12)
+    replica.engine.wall_offset_s = -4
+    fleet.run_to(23.9)
+    assert fleet.runs == [(10, 1)]
+    fleet.run_to(24.1)
+    assert fleet.runs == [(10, 1), (20, 1)]
+
+
+@_scenario
+def damaged_record_is_reported_and_kept(fleet: Fleet) -> None:
+    admin = fleet.admin
+    fleet.deploy()
+    admin.run(admin.kv.put("job", '{"password": "hunter2"}'))
+    with suppress(Invalid):
+        assert not fleet.deploy(), "a task has started with a damaged record"
+    fleet.run_to(11)
+    assert "key 'job' is damaged" in fleet.log
+    assert (fleet.runs, fleet.records[-1]) == ([], {"password": "hunter2"})
+    admin.run(admin.kv.delete("job"))
+    fleet.run_to(16)
+    assert fleet.runs == [(10, 1)]
+
+
+@_scenario
+def deleted_record_repeats_no_run(fleet: Fleet) -> None:
+    for _ in range(2):
+        fleet.deploy()
+    fleet.run_to(10.5)
+    fleet.admin.run(fleet.admin.kv.delete("job"))
+    fleet.run_to(21)
+    assert fleet.runs == [(10, 1), (20, 1)]

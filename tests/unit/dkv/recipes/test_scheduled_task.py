@@ -1,0 +1,108 @@
+"""Scheduled tasks on a `MemoryCluster`. The simulations in tests/simulation/recipes have faults."""
+
+import asyncio
+import time
+from collections.abc import Iterator
+from queue import SimpleQueue
+from typing import Any
+
+import pytest
+
+from dkv import Client, Denied, Do, Invalid
+from dkv.recipes import ScheduledRun, ScheduledTask
+from dkv.recipes._base import invoke
+from dkv.testing import MemoryCluster
+from tests.support.waiting import WAIT_TIMEOUT_S, async_wait_until, wait_until
+from tests.unit.dkv.recipes.either_client import Application, with_either_client
+
+DAY = 86_400
+
+
+def advance_to_noon(cluster: MemoryCluster) -> None:
+    """Keep the real time from making a nightly run due."""
+    cluster.advance((DAY / 2 - time.time()) % DAY)
+
+
+@pytest.fixture
+def cluster() -> Iterator[MemoryCluster]:
+    with MemoryCluster() as cluster:
+        advance_to_noon(cluster)
+        yield cluster
+
+
+def last_run(kv: Any) -> dict[str, Any]:
+    return kv.get("app/job").json().get("last_run", {})
+
+
+@with_either_client
+async def test_advance_makes_a_run_due(app: Application) -> None:
+    runs: list[Any] = []
+    advance_to_noon(app.cluster)
+    await app.start(
+        "ScheduledTask", "app/job", runs.append, cron="0 2 * * *", timezone="Asia/Tokyo"
+    )
+    app.cluster.advance(DAY)
+    await async_wait_until(lambda: last_run(app.admin).get("outcome") == "succeeded", "it has run")
+    (run,) = runs
+    assert (f"{run.due:%T %Z}", run.attempt) == ("02:00:00 JST", 1)
+    assert app.admin.get("app/job").timestamp_ms / 1_000 > run.due.timestamp()
+    assert last_run(app.admin)["token"] == run.token
+
+
+@with_either_client
+async def test_function_can_close_its_task(app: Application) -> None:
+    task = await app.start(
+        "ScheduledTask", "app/job", lambda _run: task.close(), every=DAY, shutdown_timeout=600
+    )
+    app.cluster.advance(DAY)
+    await invoke(task.wait_closed)
+    assert last_run(app.admin)["outcome"] == "succeeded"
+
+
+@with_either_client
+async def test_start_reports_a_missing_permission(app: Application) -> None:
+    with pytest.raises(Denied):
+        await app.start("ScheduledTask", "other/job", print, every=DAY)
+
+
+def test_client_of_the_application_follows_the_clock_and_can_fence(cluster: MemoryCluster) -> None:
+    def write(run: ScheduledRun) -> None:
+        kv.txn([run.held], [Do.put("result", "")])
+
+    with Client(cluster.endpoint, insecure=True, timeout=WAIT_TIMEOUT_S) as kv:
+        ScheduledTask(kv, "app/job", write, every=DAY).start(wait=False)
+        cluster.advance(DAY)
+        wait_until(lambda: kv.get("result"), "the run has written its result")
+
+
+@pytest.mark.parametrize("outcome", ["succeeded", "failed"])
+def test_stopped_function_decides_its_outcome(cluster: MemoryCluster, outcome: str) -> None:
+    runs: SimpleQueue[ScheduledRun] = SimpleQueue()
+
+    def work(run: ScheduledRun) -> None:
+        runs.put(run)
+        run.stopping.wait()
+        run.check()
+        assert outcome == "succeeded"
+
+    kv = cluster.client(timeout=WAIT_TIMEOUT_S)
+    with ScheduledTask(kv, "app/job", work, every=DAY, ttl=600, shutdown_timeout=0):
+        cluster.advance(DAY)
+        runs.get(timeout=WAIT_TIMEOUT_S)
+    assert last_run(kv)["outcome"] == outcome
+    assert not list(kv.leases())
+
+
+def test_coroutine_is_no_success_for_a_blocking_task(cluster: MemoryCluster) -> None:
+    kv = cluster.client(timeout=WAIT_TIMEOUT_S)
+    ScheduledTask(kv, "app/job", lambda _run: asyncio.sleep(0), every=DAY).start()
+    cluster.advance(DAY)
+    wait_until(lambda: last_run(kv).get("error") == "TypeError", "the run has failed")
+
+
+def test_invalid_numbers(cluster: MemoryCluster) -> None:
+    kv = cluster.client()
+    options = {"ttl": -1, "max_attempts": 0, "retry_delay": -1, "max_delay": 0}
+    for name, value in options.items():
+        with pytest.raises(Invalid, match=f"(?i){name}"):
+            ScheduledTask(kv, "app/job", print, every=DAY, **{name: value})
