@@ -7,15 +7,17 @@ from contextlib import contextmanager, suppress
 from dkv._host.text import printable
 from dkv_cli.output import print_note
 from dkv_services.formatting.text import format_timestamp_ms
+from dkv_services.tool_errors import ToolError
 
 
 class _NoteHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         timestamp = format_timestamp_ms(int(record.created * 1_000))
+        message = record.getMessage()
+        if record.exc_info and isinstance(error := record.exc_info[1], ToolError | OSError):
+            message += f": {error}"  # The messages of other exceptions may quote a secret.
         with suppress(OSError):  # The command continues if the reader of the log goes away.
-            print_note(
-                printable(f"{timestamp} {record.levelname.lower():<7} {record.getMessage()}")
-            )
+            print_note(printable(f"{timestamp} {record.levelname.lower():<7} {message}"))
 
 
 @contextmanager

@@ -43,5 +43,9 @@ class ProgramNotFoundError(ToolError):
     """An external program does not exist."""
 
 
+class ProgramFailedError(ToolError):
+    """An external program exited with a code other than 0."""
+
+
 class AbortedError(ToolError):
     """A signal interrupted the task."""

@@ -34,11 +34,13 @@ class WrapperCommand(CtlCommand):
     """
 
     allow_extra_args = True  # `parse_args` rejects them itself, with a hint.
+    requires_command = False
+    usage_hint = "To run a command, put -- before it."
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Split off the wrapped command, and parse the arguments before it."""
         separator = _find_separator(args)
-        hint = "To run a command, put -- before it."
+        hint = self.usage_hint
         try:
             extra_args = super().parse_args(ctx, args[:separator])
         except click.NoSuchOption as error:
@@ -47,6 +49,8 @@ class WrapperCommand(CtlCommand):
             ctx.fail(f"Got an unexpected argument ({extra_args[0]}). {hint}")
         if args[separator:] == ["--"] and not ctx.resilient_parsing:
             ctx.fail("COMMAND is missing after --")
+        if self.requires_command and separator == len(args) and not ctx.resilient_parsing:
+            ctx.fail(f"COMMAND is missing. {hint}")
         ctx.params["command"] = args[separator + 1 :]
         return []
 
@@ -64,7 +68,8 @@ class WrapperCommand(CtlCommand):
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         """Add the wrapped command to the usage line."""
-        return [*super().collect_usage_pieces(ctx), "[-- COMMAND...]"]
+        piece = "-- COMMAND..." if self.requires_command else "[-- COMMAND...]"
+        return [*super().collect_usage_pieces(ctx), piece]
 
 
 def _find_separator(args: list[str]) -> int:

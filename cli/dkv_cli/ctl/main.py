@@ -146,6 +146,9 @@ COMMANDS_BY_SECTION: dict[str, tuple[click.Command, ...]] = {
         LazyCommand(
             "elect", "Campaign in a leader election, or observe one.", "dkv_cli.ctl.commands.lock"
         ),
+        LazyCommand(
+            "cron", "Run a command on a schedule, on one host.", "dkv_cli.ctl.commands.cron"
+        ),
         LazyCommand("lease", "Grant, renew, revoke and show leases.", "dkv_cli.ctl.commands.lease"),
     ),
     "Backup, import and export": (

@@ -1,4 +1,4 @@
-"""Run and supervise external commands for `dkvctl lock`, `elect` and `watch`.
+"""Run and supervise external commands for `dkvctl lock`, `elect`, `cron` and `watch`.
 
 The process tree is:
 
@@ -6,6 +6,7 @@ The process tree is:
 
 Modules:
     with_lock: Holds a lock while the command runs.
+    on_schedule: Runs the command as the function of a scheduled task.
     on_change: Runs the command for the events of a watch.
     guard: A watchdog process that kills the command and its children at a deadline.
     guard_control: Starts the guard and extends its deadline.

@@ -76,14 +76,21 @@ class GuardedCommand:
         environment = read_original_environment()
         for name, value in variables.items():
             environment[os.fsencode(name)] = os.fsencode(value)
-        self._guard = subprocess.Popen(
-            [sys.executable, "-P", "-S", "-c", _GUARD_SCRIPT, *guard_args, *command],
-            stdin=stdin_fd,
-            env=environment,
-            close_fds=False,  # The arguments may refer to inherited descriptors, as with <(...).
-        )
-        for fd in filter(None, (guard_control_fd, guard_report_fd, stdin_fd)):
-            os.close(fd)
+        try:
+            self._guard = subprocess.Popen(
+                [sys.executable, "-P", "-S", "-c", _GUARD_SCRIPT, *guard_args, *command],
+                stdin=stdin_fd,
+                env=environment,
+                # The arguments may refer to inherited descriptors, as with <(...).
+                close_fds=False,
+            )
+        except OSError:
+            os.close(self._control_fd)
+            os.close(self._report_fd)
+            raise
+        finally:
+            for fd in filter(None, (guard_control_fd, guard_report_fd, stdin_fd)):
+                os.close(fd)
 
         # Detects signals that were sent to the whole process group, not just to this process.
         self._detector = GroupSignalDetector()

@@ -18,6 +18,7 @@ from dkv_services.tool_errors import AbortedError, OutcomeUnknownError, Precondi
 # remaining 10 % allows for clocks that run at different rates. The other half is this margin,
 # during which the cluster still keeps the lock. The command must be killed before the margin ends.
 TTL_SAFETY_MARGIN = 0.05
+LEFTOVERS_MESSAGE = "terminated background processes that the command left running"
 _LONG_WAIT_S = 1.0
 # The holder only adds detail to a message, so an outage must not delay that message for long.
 _HOLDER_TIMEOUT_S = 2.0
@@ -115,19 +116,19 @@ class LockRunner:
             await permit.lost.wait()
             raise self._make_loss_error(permit)
 
-        # If the grace period exceeds the safety margin, SIGTERM must be sent that much earlier.
-        excess_grace_s = max(request.grace_s - TTL_SAFETY_MARGIN * request.ttl_s, 0)
         self._command = GuardedCommand(
             request.command,
             variables={"DKV_LOCK_TOKEN": str(permit.token)},
-            get_remaining_s=lambda: max(permit.remaining - excess_grace_s, 0),
+            get_remaining_s=lambda: time_until_sigterm(
+                permit.remaining, request.ttl_s, request.grace_s
+            ),
             grace_s=request.grace_s,
         )
         report = await self._command.wait()
         if report.timed_out:
             raise self._make_loss_error(permit)
         if report.killed_processes:
-            self._log("terminated background processes that the command left running")
+            self._log(LEFTOVERS_MESSAGE)
         return report.exit_code
 
     async def _acquire(self, lock: AsyncElection, value: bytes) -> AsyncPermit:
@@ -169,6 +170,13 @@ class LockRunner:
         if self._command is not None:
             message += ". The command was terminated, so its work may be incomplete"
         return OutcomeUnknownError(message)
+
+
+def time_until_sigterm(remaining_s: float, ttl_s: float, grace_s: float) -> float:
+    """Return for how many seconds a command may run under a lock that has `remaining_s` left."""
+    # If the grace period exceeds the safety margin, SIGTERM must be sent that much earlier.
+    excess_grace_s = max(grace_s - TTL_SAFETY_MARGIN * ttl_s, 0)
+    return max(remaining_s - excess_grace_s, 0)
 
 
 async def _describe_holder(lock: AsyncElection) -> str:

@@ -174,6 +174,7 @@ def test_administration_of_secured_cluster(cluster: Cluster) -> None:
         (DKV, "restore"),
         (DKVCTL, "lock a -- cmd"),
         (DKVCTL, "watch a -- cmd"),
+        (DKVCTL, "cron a expression -- cmd"),
     ],
 )
 def test_unsupported_command_refuses_in_one_line(program: tuple[str, ...], line: str) -> None:

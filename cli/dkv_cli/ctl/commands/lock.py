@@ -24,7 +24,7 @@ from dkv_services.supervisor.with_lock import (
 )
 
 _DEFAULT_TTL_S = 10.0
-_ttl_option = click.option(
+ttl_option = click.option(
     "--ttl",
     type=TTL,
     metavar="DURATION",
@@ -38,7 +38,7 @@ _timeout_option = click.option(
     help="Maximum time to wait for the lock or leadership before exiting with code 4. Use 0 to "
     "try only once.  [default: no limit]",
 )
-_grace_option = click.option(
+grace_option = click.option(
     "--grace",
     type=DURATION,
     metavar="DURATION",
@@ -49,9 +49,9 @@ _grace_option = click.option(
 
 @click.command(cls=WrapperCommand)
 @click.argument("name", type=KEY)
-@_ttl_option
+@ttl_option
 @_timeout_option
-@_grace_option
+@grace_option
 @click.pass_obj
 def lock(global_options: GlobalOptions, /, name: bytes, **lock_options: Any) -> None:
     """Acquire the lock NAME, and hold it while COMMAND runs or until interrupted.
@@ -78,9 +78,9 @@ def lock(global_options: GlobalOptions, /, name: bytes, **lock_options: Any) -> 
 @click.command(cls=WrapperCommand)
 @click.argument("name", type=KEY)
 @click.argument("value", type=BYTES, required=False)
-@_ttl_option
+@ttl_option
 @_timeout_option
-@_grace_option
+@grace_option
 @click.option(
     "--observe",
     is_flag=True,
@@ -130,6 +130,21 @@ def _looks_like_program(value: bytes) -> bool:
     return value.startswith((b"./", b"../")) or (b"/" in value and bool(shutil.which(value)))
 
 
+def resolve_ttl_and_grace(ttl: float | None, grace: float | None) -> tuple[float, float]:
+    """Apply the defaults of --ttl and --grace, and check that the two fit together."""
+    ttl = ttl or _DEFAULT_TTL_S
+    if grace is None:
+        # A client that cannot renew its lease gives up the lock before the lease expires. That
+        # leaves the command this fraction of the TTL to exit before another holder can start.
+        grace = TTL_SAFETY_MARGIN * ttl
+    if 3 * grace > ttl:
+        raise click.UsageError(
+            f"--grace {grace:g}s is more than a third of the TTL; reduce it, or use at least "
+            f"--ttl {3 * grace:g}s"
+        )
+    return ttl, grace
+
+
 def _hold(
     global_options: GlobalOptions,
     kind: LockKind,
@@ -142,16 +157,7 @@ def _hold(
     grace: float | None,
 ) -> None:
     """Hold the lock while the command runs, and exit with the command's exit code."""
-    ttl = ttl or _DEFAULT_TTL_S
-    if grace is None:
-        # A client that cannot renew its lease gives up the lock before the lease expires. That
-        # leaves the command this fraction of the TTL to exit before another holder can start.
-        grace = TTL_SAFETY_MARGIN * ttl
-    if 3 * grace > ttl:
-        raise click.UsageError(
-            f"--grace {grace:g}s is more than a third of the TTL; reduce it, or use at least "
-            f"--ttl {3 * grace:g}s"
-        )
+    ttl, grace = resolve_ttl_and_grace(ttl, grace)
     request = LockRequest(kind, name, value, command, ttl_s=ttl, timeout_s=timeout, grace_s=grace)
 
     def print_token(token: int) -> None:
