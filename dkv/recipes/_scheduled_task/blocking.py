@@ -91,6 +91,14 @@ class ScheduledTask(FunctionRecipe[AsyncScheduledTask]):
         )
         super().__init__(background, inner, function)
 
+    def _call_function(self, argument: object) -> object:
+        try:
+            return super()._call_function(argument)
+        except SystemExit as error:
+            if error.code:
+                raise
+            return None  # Many commands, such as click's, end in this way when they succeed.
+
     async def _run_attempt(self, inner: AsyncScheduledRun) -> None:
         run = ScheduledRun(self._background, inner)
         # The work has not been done, so the run must not be recorded as a success.

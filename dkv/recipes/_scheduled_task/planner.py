@@ -6,14 +6,14 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from dkv.recipes._scheduled_task.record import Attempt, Record, SkippedRuns
-from dkv.recipes._scheduled_task.schedule import Schedule
+from dkv.recipes._scheduled_task.schedule import TaskSchedule
 
 
 @dataclass(frozen=True)
 class Planner:
     """The options of `ScheduledTask` that decide which runs start."""
 
-    schedule: Schedule
+    schedule: TaskSchedule
     max_attempts: int
     retry_delay_s: float
     max_delay_s: float

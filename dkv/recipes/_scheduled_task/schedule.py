@@ -15,7 +15,7 @@ _MAX_INTERVAL_S = 1e9
 _FIELDS_WITH_SECONDS = 6
 
 
-class Schedule(ABC):
+class TaskSchedule(ABC):
     """An endless series of due times.
 
     Attributes:
@@ -44,7 +44,7 @@ class Schedule(ABC):
         return latest
 
 
-class IntervalSchedule(Schedule):
+class IntervalSchedule(TaskSchedule):
     """The multiples of a number of seconds since the Unix epoch."""
 
     def __init__(self, seconds: float) -> None:
@@ -58,7 +58,7 @@ class IntervalSchedule(Schedule):
         return time - (time - _EPOCH) % self._interval + self._interval
 
 
-class CronSchedule(Schedule):
+class CronSchedule(TaskSchedule):
     """A cron expression, which treats daylight saving as Debian's cron does."""
 
     def __init__(self, expression: str, timezone: str) -> None:
@@ -95,7 +95,7 @@ class CronSchedule(Schedule):
         )
 
 
-def parse_schedule(cron: str | None, every: float | None, timezone: str) -> Schedule:
+def parse_schedule(cron: str | None, every: float | None, timezone: str) -> TaskSchedule:
     """Build the schedule for the arguments of `ScheduledTask`, or raise `Invalid`."""
     if cron is not None and every is None:
         return CronSchedule(cron, str(timezone))

@@ -41,6 +41,8 @@ from dkv.recipes._work_queue.retry_policy import check_count, check_seconds
 
 # A recorded due time only rises, so one that is far ahead would stop all replicas until then.
 _MAX_CLOCK_LEAD = timedelta(seconds=60)
+# A full store still admits a lock, so each try adds to its history before the claim is rejected.
+_QUOTA_DELAY_S = 5.0
 
 # The work of a turn. It gets the permit, and a time that is safe to record.
 _Turn = Callable[[AsyncLeaderPermit, datetime], Awaitable[None]]
@@ -140,6 +142,8 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
                     raise
                 self._set_ready()
                 await self._pause.after(error)
+                if error.code is Code.QUOTA_EXCEEDED:
+                    await asyncio.sleep(_QUOTA_DELAY_S)
 
     async def _step(self) -> None:
         """Read the record, and then wait for the next run, or try to change the record."""
@@ -231,6 +235,19 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
                 self._description,
                 record.schedule,
                 record.next_due.isoformat(),
+            )
+            if stored.record:
+                self._log_run_before_change(stored.record, record)
+
+    def _log_run_before_change(self, before: Record, after: Record) -> None:
+        # The change may be older than it looks, if a replica of the old version had the last claim.
+        schedule = self._planner.schedule
+        if (first := schedule.next_after(before.handled_until)) <= after.since:
+            logger.warning(
+                "%s does not make up the run due at %s, because its schedule was %r until now",
+                self._description,
+                schedule.latest(first, after.since).isoformat(),
+                before.schedule,
             )
 
     async def _advance(

@@ -360,6 +360,7 @@ def changed_schedule_makes_nothing_up(fleet: Fleet) -> None:
     fleet.run_to(15)
     old.kill()
     fleet.deploy(every=7, max_attempts=2)  # Due at 13 and 20.
+    assert "does not make up the run due at 2027-01-15T08:00:13" in fleet.log
     fleet.run_to(20.5)
     assert fleet.runs == [(10, 1), (20, 1)]
 

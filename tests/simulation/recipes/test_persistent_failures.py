@@ -11,6 +11,7 @@ from dkv.recipes import (
     AsyncCache,
     AsyncLeaderTask,
     AsyncRegistration,
+    AsyncScheduledTask,
     AsyncSemaphore,
     AsyncWorkQueue,
 )
@@ -42,6 +43,17 @@ def test_worker(app: Application, code: Code) -> None:
         app.run(queue.worker(setter(handled)).start())
     app.world.run_until(handled.is_set)
     app.assert_logged("claim a job from queue 'q'", code)
+
+
+def test_scheduled_task_tries_rarely_at_the_quota(app: Application) -> None:
+    called = asyncio.Event()
+    app.run(AsyncScheduledTask(app.kv, "job", setter(called), every=1).start())
+    steps = app.process.loop.task_steps
+    with app.failing(Code.QUOTA_EXCEEDED, "txn"):
+        pass
+    assert app.process.loop.task_steps - steps < 30
+    app.world.run_until(called.is_set)
+    app.assert_logged("run scheduled task 'job'", Code.QUOTA_EXCEEDED)
 
 
 def test_worker_stops_at_a_request_that_can_never_succeed(app: Application) -> None:

@@ -1,6 +1,7 @@
 """Scheduled tasks on a `MemoryCluster`. The simulations in tests/simulation/recipes have faults."""
 
 import asyncio
+import sys
 import time
 from collections.abc import Iterator
 from queue import SimpleQueue
@@ -106,3 +107,12 @@ def test_invalid_numbers(cluster: MemoryCluster) -> None:
     for name, value in options.items():
         with pytest.raises(Invalid, match=f"(?i){name}"):
             ScheduledTask(kv, "app/job", print, every=DAY, **{name: value})
+
+
+@pytest.mark.parametrize(("status", "outcome"), [(0, "succeeded"), (1, "failed")])
+def test_exit_status_is_the_outcome(cluster: MemoryCluster, status: int, outcome: str) -> None:
+    kv = cluster.client(timeout=WAIT_TIMEOUT_S)
+    ScheduledTask(kv, "app/job", lambda _run: sys.exit(status), every=DAY).start()
+    cluster.advance(DAY)
+    wait_until(lambda: "finished_at" in last_run(kv), "the run has ended")
+    assert last_run(kv)["outcome"] == outcome
