@@ -1,6 +1,5 @@
-"""A web service with live configuration, a job that runs on one replica, and a work queue."""
+"""A web service with live configuration, a scheduled job, and a work queue."""
 
-import asyncio
 import logging
 import socket
 from collections.abc import AsyncIterator
@@ -11,14 +10,13 @@ from fastapi.responses import JSONResponse
 from pydantic import BaseModel, Field
 
 from dkv import AsyncClient, Do, Unavailable, Uncertain
-from dkv.recipes import AsyncCache, AsyncJob, AsyncLeadership, AsyncLeaderTask, AsyncWorkQueue
+from dkv.recipes import AsyncCache, AsyncJob, AsyncScheduledRun, AsyncScheduledTask, AsyncWorkQueue
 
 
 class Settings(BaseModel, extra="forbid"):
     """The value of the key config/greeter/settings."""
 
-    greeting: str = "Hello"
-    report_interval: float = Field(default=2.0, gt=0)
+    greeting: str = Field(default="Hello", min_length=1)
 
 
 class Person(BaseModel):
@@ -28,9 +26,9 @@ class Person(BaseModel):
 
 
 class Report(BaseModel):
-    """The statistics that the leader publishes."""
+    """The statistics that the scheduled job publishes."""
 
-    leader: str
+    replica: str
     greetings: int
 
 
@@ -45,14 +43,13 @@ def create_app(client: AsyncClient | None = None) -> FastAPI:
     def settings() -> Settings:
         return config.get("settings", Settings())
 
-    # An elected job. The condition `held` keeps a former leader from overwriting the report.
-    async def publish_reports(leadership: AsyncLeadership) -> None:
-        while True:
-            report = Report(leader=socket.gethostname(), greetings=await kv.count("greeter/done/"))
-            await kv.txn([leadership.held], [Do.put("greeter/report", report.model_dump_json())])
-            await asyncio.sleep(settings().report_interval)
+    # A scheduled job. The condition `held` keeps a frozen replica from overwriting a newer report.
+    async def publish_report(run: AsyncScheduledRun) -> None:
+        report = Report(replica=socket.gethostname(), greetings=await kv.count("greeter/done/"))
+        await kv.txn([run.held], [Do.put("greeter/report", report.model_dump_json())])
 
-    reporter = AsyncLeaderTask(kv, "greeter/reporter", publish_reports)
+    # The job is short, and the next run replaces a failed one, so the default options suit it.
+    reporter = AsyncScheduledTask(kv, "greeter/reporter", publish_report, every=5)
 
     # A queue worker. The result is stored together with the acknowledgement, so exactly once.
     queue = AsyncWorkQueue(kv, "greeter/queue")
@@ -94,7 +91,7 @@ def create_app(client: AsyncClient | None = None) -> FastAPI:
         # Recipes outlast an outage. They stop only on an error that nobody can cure, or if closed.
         if not (config.running and reporter.running and worker.running):
             raise HTTPException(503, "a background task has stopped; see the log")
-        return {"leader": reporter.is_leader, "stale": config.stale}
+        return {"stale": config.stale}
 
     @app.exception_handler(Unavailable)
     @app.exception_handler(Uncertain)

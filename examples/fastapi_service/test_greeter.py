@@ -42,28 +42,30 @@ def test_greeting_uses_the_current_settings(web: TestClient, dkv_client: Client)
 def test_invalid_settings_are_ignored(
     web: TestClient, dkv_client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    dkv_client.put("config/greeter/settings", '{"report_interval": 7}')
-    wait_until(lambda: web.get("/settings").json()["report_interval"] == 7)
-    dkv_client.put("config/greeter/settings", '{"report_interval": -1}')
+    dkv_client.put("config/greeter/settings", '{"greeting": "Ahoy"}')
+    wait_until(lambda: web.get("/settings").json()["greeting"] == "Ahoy")
+    dkv_client.put("config/greeter/settings", '{"greeting": ""}')
     wait_until(lambda: "ValidationError" in caplog.text)
-    assert web.get("/settings").json()["report_interval"] == 7
+    assert web.get("/settings").json()["greeting"] == "Ahoy"
 
 
-def test_second_replica_takes_over(dkv_cluster: MemoryCluster, dkv_client: Client) -> None:
-    dkv_client.put("config/greeter/settings", '{"report_interval": 0.05}')
-    first_client = connect(dkv_cluster)
-    with TestClient(create_app(first_client)) as first:
-        wait_until(lambda: first.get("/report").is_success)
-        with TestClient(create_app(connect(dkv_cluster))) as second:
-            assert not second.get("/health").json()["leader"]
+def test_report_is_published_on_schedule(web: TestClient, dkv_cluster: MemoryCluster) -> None:
+    dkv_cluster.advance(5)
+    wait_until(lambda: web.get("/report").is_success)
+    assert web.get("/report").json()["greetings"] == 0
 
-            dkv_cluster.disconnect(first_client)
-            dkv_cluster.advance(60)
 
-            second.post("/greetings", json={"name": "Ada"})
-            wait_until(lambda: second.get("/report").json()["greetings"] == 1)
-            assert not first.get("/health").json()["leader"]
-            dkv_cluster.reconnect(first_client)
+def test_second_replica_takes_over(web: TestClient, dkv_cluster: MemoryCluster) -> None:
+    other_client = connect(dkv_cluster)
+    with TestClient(create_app(other_client)):
+        job_id = web.post("/greetings", json={"name": "Ada"}).json()["id"]
+        wait_until(lambda: web.get(f"/greetings/{job_id}").is_success)
+
+        dkv_cluster.disconnect(other_client)
+        dkv_cluster.advance(60)
+
+        wait_until(lambda: web.get("/report").json().get("greetings") == 1)
+        dkv_cluster.reconnect(other_client)
 
 
 def test_service_does_not_start_without_access(dkv_cluster: MemoryCluster) -> None:

@@ -1,5 +1,6 @@
 """The examples in docs/ behave as documented, on three real nodes."""
 
+import json
 import os
 import re
 import shutil
@@ -33,10 +34,16 @@ def examples(nodes: Cluster, tmp_path: Path) -> Iterator[ExampleRunner]:
     assert not runner.unused
 
 
-def test_readme_example_updates_a_key_and_takes_a_lock(examples: ExampleRunner) -> None:
+def test_readme_examples(examples: ExampleRunner) -> None:
     examples.extract("../README.md")
     assert examples.run("example.py") == ["generating the report"]
     assert examples.kv.get("config/workers").value == b"8"
+
+    # With this record, a run has been missed, so it is due at once.
+    past = "2020-01-01T00:00:00Z"
+    record = {"schedule": "0 4 * * * (UTC)", "since": past, "next_due": past}
+    examples.kv.put("jobs/invoices", json.dumps(record))
+    assert read_line(examples.start("nightly.py")).startswith("sending the invoices of 20")
 
 
 @pytest.mark.parametrize("page", ["locks.md", "transactions.md"])

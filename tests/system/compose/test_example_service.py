@@ -86,18 +86,18 @@ def test_service_has_least_privilege(compose: Compose, command: str) -> None:
     assert "denied" in compose("exec", "-T", "web1", "sh", "-c", script)
 
 
-def test_other_replica_takes_over_from_a_killed_leader(compose: Compose) -> None:
+def test_other_replica_takes_over_from_a_killed_one(compose: Compose) -> None:
     compose("run", "--rm", "-T", "ctl", "put", "config/greeter/settings", '{"greeting": "Ahoy"}')
     for replica in PORTS:
         wait_for(replica, "/settings", greeting="Ahoy")
-    leader = wait_for("web1", "/report")["leader"]
-    (survivor,) = PORTS.keys() - {leader}
+    victim = wait_for("web1", "/report")["replica"]
+    (survivor,) = PORTS.keys() - {victim}
 
-    jobs = [call(leader, "/greetings", {"name": str(n)}) for n in range(20)]
-    compose("kill", leader)
+    jobs = [call(victim, "/greetings", {"name": str(n)}) for n in range(20)]
+    compose("kill", victim)
     jobs += [call(survivor, "/greetings", {"name": str(n)}) for n in range(20, 40)]
 
-    wait_for(survivor, "/report", leader=survivor, greetings=40)
+    wait_for(survivor, "/report", replica=survivor, greetings=40)
     greetings = [call(survivor, f"/greetings/{job['id']}") for job in jobs]
     assert greetings == [f"Ahoy, {n}!" for n in range(40)]
 

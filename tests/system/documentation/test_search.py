@@ -48,7 +48,6 @@ EXPECTED_PAGES = {
     "hardware requirements": "operations/tuning",
     "how do I rotate a certificate": "certificates",
     "celery": "run-once",
-    "apscheduler": "run-once",
     "django": "run-once",
     "ran twice": "run-once",
     "django settings": "dynamic-configuration",

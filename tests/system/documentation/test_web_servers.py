@@ -65,8 +65,7 @@ def test_example_serves_and_stops_gracefully(insecure_node: Cluster, command: st
         queue = WorkQueue(kv, "greeter/queue")
         with serve(insecure_node, EXAMPLE, command) as get:
             assert get("/health").status == 200
-            wait_until(lambda: kv.count("greeter/reporter/") == WORKERS, "all workers campaign")
-            wait_until(lambda: get("/report").status == 200, "the leader publishes a report")
+            wait_until(lambda: get("/report").status == 200, "a worker publishes a report")
 
             kv.put("config/greeter/settings", '{"greeting": "Ahoy"}')
             wait_until(lambda: "Ahoy" in get("/settings").body, "the settings change")

@@ -1,1 +1,1 @@
-"""The documented examples for Celery, APScheduler, Django and pydantic-settings."""
+"""The documented examples for Celery, Gunicorn, Django and pydantic-settings."""

@@ -19,7 +19,7 @@ from tests.support.waiting import wait_until
 
 T = TypeVar("T")
 
-# The slowest schedule is due once a minute, and a takeover may skip a run.
+# The slowest schedule is due once a minute, and the machine may be busy.
 _TIMEOUT_S = 180
 
 

@@ -1,11 +1,11 @@
-"""The examples of docs/run-once.md run each job once, on three replicas that fail in turn."""
+"""The examples of docs/run-once.md run each job once, and make up the runs that were missed."""
 
+import json
 import re
 import shutil
-import sys
 from collections.abc import Iterator
-from datetime import UTC, datetime
-from pathlib import Path
+from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import pytest
 
@@ -17,27 +17,41 @@ from tests.system.frameworks.project import Project, Replica, eventually, requir
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900), requires("django")]
 
-# The reader's own code. A job runs until the test creates the file `finish`. The kernel releases
-# the file lock when its process dies, so the lock shows whether two jobs really overlap.
+# The reader's own code. A report takes until the test creates the file `finish`.
 SHOP = """
-import fcntl, os, time
+import os, time
+from django.db import connection
 
-def work(name):
-    with open("job.lock", "w") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            print(f"overlapping {name}", flush=True)
-        print(f"started {name}", flush=True)
-        while not os.path.exists("finish"):
-            time.sleep(0.05)
-    print(f"finished {name}", flush=True)
+def send_report(due):
+    connection.ensure_connection()
+    print(f"started the report of {due}", flush=True)
+    while not os.path.exists("finish"):
+        time.sleep(0.05)
+"""
+COMMAND = """
+import os
+from datetime import datetime
+from django.core.management.base import BaseCommand
 
-def import_orders():
-    work("the import")
+class Command(BaseCommand):
+    def handle(self, *args, **options):
+        print("invoices of", datetime.fromisoformat(os.environ["DKV_RUN_DUE"]))
+"""
+TRANSLATIONS = """
+import pytest
+from celery.schedules import crontab, schedule
+from tasks import DkvScheduler, app
 
-def send_invoices(day):
-    work(f"the invoices of {day}")
+translate = DkvScheduler(app).translate
+assert translate(schedule(130)) == {"every": 130}
+for when, cron in [
+    (crontab("*/20", 7, day_of_week="sat-mon"), "0,20,40 7 * * 0,1,6"),
+    (crontab(0, day_of_month=31, month_of_year="*/6"), "0 * 31 1,7 *"),
+]:
+    assert translate(when) == {"cron": cron, "timezone": "Europe/Berlin"}
+for when in crontab(day_of_month="1-7", day_of_week="mon"), crontab(nowfun=app.now):
+    with pytest.raises(ValueError):
+        translate(when)
 """
 
 
@@ -59,119 +73,31 @@ def kv(project: Project) -> Iterator[Client]:
         yield kv
 
 
-@pytest.fixture
-def broker(project: Project) -> None:
-    if shutil.which("redis-server") is None:
-        pytest.skip("redis-server is not installed")
-    (port,) = free_ports(1)
-    redis = project.start(f"redis-server --bind 127.0.0.1 --port {port} --save ''")
-    eventually(lambda: "Ready to accept" in redis.output, "Redis starts")
-    project.environment["CELERY_BROKER_URL"] = f"redis://127.0.0.1:{port}"
-
-
 def wait_for(text: str, replicas: list[Replica]) -> Replica:
     """Return the first of the replicas that prints `text`."""
     return eventually(lambda: next((r for r in replicas if text in r.output), None), text)
 
 
-def terminate_leader(replica: Replica, kv: Client, election: str) -> None:
-    """Send SIGTERM, and check that the replica resigns instead of letting its lease expire."""
-    leader = kv.election(election).leader()
-    assert leader is not None
-    replica.process.terminate()
-    assert replica.process.wait() == 0
-    assert replica.is_gone()
-    assert kv.get(leader.key) is None
+def find_all(pattern: str, replicas: list[Replica]) -> list[str]:
+    return re.findall(pattern, "".join(replica.output for replica in replicas))
 
 
-def all_output(project: Project) -> str:
-    return "".join(replica.output for replica in project.replicas)
+def terminate(replicas: list[Replica]) -> None:
+    for replica in replicas:
+        replica.process.terminate()
+    eventually(lambda: all(replica.is_gone() for replica in replicas), "the replicas exit")
 
 
-@requires("celery", "redis")
-@pytest.mark.usefixtures("broker")
-def test_celery_beat_sends_each_run_once(project: Project, kv: Client) -> None:
-    sent = "Sending due task report"
-
-    def start_replica(name: str) -> Replica:
-        # As on separate hosts, each replica has its own directory, which outlasts a restart.
-        (project.directory / name).mkdir(exist_ok=True)
-        shutil.copy(project.directory / "tasks.py", project.directory / name)
-        return project.spawn(f"cd {name}; exec {project.block('dkvctl elect')}")
-
-    def start_standby(name: str) -> Replica:
-        candidates = kv.count("jobs/beat/")
-        replica = start_replica(name)
-        eventually(lambda: kv.count("jobs/beat/") > candidates, "the replica waits for its turn")
-        return replica
-
-    worker = project.start(project.block("--app tasks worker"))
-    first = wait_for("beat: Starting", [start_replica("a")])
-    second = start_standby("b")
-    third = start_standby("c")
-    wait_for(sent, [first])
-    assert "beat: Starting" not in second.output + third.output
-
-    # Only a clean exit is certain to save a schedule file, which the last step depends on.
-    terminate_leader(first, kv, "jobs/beat")
-    restarted = start_replica("a")
-    wait_for(sent, [second])
-
-    second.kill_host()
-    wait_for("beat: Starting", [third])
-
-    third.process.kill()  # This kills dkvctl, but not beat.
-    wait_for("beat: Starting", [restarted])
-    assert third.is_gone()
-    # A schedule file would make this replica repeat the run that the second one has sent.
-    wait_for(sent, [restarted])
-
-    minutes = re.findall(rf"(\d\d:\d\d):\d\d,.*{sent}", all_output(project))
-    assert len(minutes) == len(set(minutes)) >= 3
-    eventually(lambda: worker.output.count("sending the report") == len(minutes), "all tasks run")
-
-    project.local.stop()
-    assert restarted.process.wait() == 6
-    assert restarted.is_gone()
+def miss_runs(kv: Client, name: str, schedule: str) -> None:
+    """Store the record of a task that has been down for days, so that a run is due at once."""
+    since = (datetime.now(UTC) - timedelta(days=3)).isoformat()
+    kv.put(name, json.dumps({"schedule": schedule, "since": since, "next_due": since}))
 
 
-@requires("celery", "redis")
-@pytest.mark.usefixtures("broker")
-def test_celery_tasks_never_overlap(project: Project, kv: Client) -> None:
-    workers = [project.start(project.block("--app orders worker")) for _ in range(3)]
-
-    def count(text: str) -> int:
-        return all_output(project).count(text)
-
-    def send_tasks(number: int) -> None:
-        """Send tasks, and wait until each has started or has been skipped."""
-        expected = count("started the") + count("skipped") + number
-        project.run(
-            f"python -c 'import orders\nfor _ in range({number}): orders.import_orders.delay()'"
-        )
-        eventually(lambda: count("started the") + count("skipped") == expected, "tasks arrive")
-
-    # A worker also reserves tasks for its busy process, but its other process then runs them.
-    send_tasks(6)
-    assert (count("started the"), count("skipped")) == (1, 5)
-
-    active = wait_for("started the", workers)
-    active.kill_host()
-    workers.remove(active)
-    eventually(lambda: not kv.count("jobs/"), "the lock expires")
-    send_tasks(6)
-    assert count("started the") == 2
-
-    active = wait_for("started the", workers)
-    active.process.kill()  # This kills the worker, but not the processes of its pool.
-    workers.remove(active)
-    # The pool's process either dies with its parent, or keeps the lock until it has finished.
-    send_tasks(6)
-    (project.directory / "finish").touch()
-    eventually(lambda: not kv.count("jobs/"), "the lock is free")
-    send_tasks(1)
-    wait_for("finished the", workers)
-    assert count("overlapping") == 0
+def last_run(kv: Client, name: str) -> Any:
+    item = kv.get(name)
+    assert item is not None
+    return item.json().get("last_run", {})
 
 
 def start_gunicorn(project: Project, port: int, options: str = "") -> Replica:
@@ -179,81 +105,84 @@ def start_gunicorn(project: Project, port: int, options: str = "") -> Replica:
     return project.start(command)
 
 
-@requires("apscheduler", "gunicorn")
+@requires("gunicorn")
 @pytest.mark.parametrize("options", ["", "--preload"], ids=["plain", "preload"])
-def test_apscheduler_runs_each_job_once(project: Project, kv: Client, options: str) -> None:
-    sent = "sending the report"
-    replicas = [start_gunicorn(project, port, options) for port in free_ports(3)]
-    eventually(lambda: kv.count("jobs/scheduler/") == 6, "all workers campaign")
+def test_web_job_survives_a_crash_and_a_deployment(
+    project: Project, kv: Client, options: str
+) -> None:
+    miss_runs(kv, "jobs/report", "every 60s")
+    ports = free_ports(2)
+    replicas = [start_gunicorn(project, port, options) for port in ports]
+    killed = wait_for("started the report", replicas)
+    killed.kill_host()
+    kv.delete_prefix("jobs/report/")  # This saves waiting for the TTL.
 
-    def run_times() -> list[str]:
-        # The job is due every ten seconds, so this leaves out the last digit of the time.
-        return re.findall(rf"(\d\d:\d\d:\d)\d {sent}", all_output(project))
+    survivor = wait_for("started the report", [r for r in replicas if r is not killed])
+    survivor.process.terminate()
+    eventually(lambda: survivor.output.count("Worker exiting") == 2, "both workers are stopping")
+    (project.directory / "finish").touch()
+    assert survivor.process.wait() == 0
+    assert last_run(kv, "jobs/report")["outcome"] == "succeeded"
+    assert not kv.count("jobs/report/")
 
-    def take_active() -> Replica:
-        """Wait for the next run, and replace the replica that has made it with a new one."""
-        before = {replica: replica.output.count(sent) for replica in replicas}
-        active = eventually(
-            lambda: next((r for r in replicas if r.output.count(sent) > before[r]), None), sent
-        )
-        assert len(run_times()) == len(set(run_times()))
-        replicas.remove(active)
-        replicas.append(start_gunicorn(project, free_ports(1)[0], options))
-        return active
-
-    take_active().kill_host()
-
-    terminate_leader(take_active(), kv, "jobs/scheduler")
-
-    active = take_active()
-    active.process.kill()  # This kills Gunicorn's master, but not its workers.
-    eventually(active.is_gone, "the workers notice that their master has died")
-    take_active()
-    assert len(run_times()) == len(set(run_times())) >= 4
+    # The second start is a retry, unless the next minute has begun.
+    first, second = find_all("report of (.*)", replicas)
+    assert last_run(kv, "jobs/report")["attempt"] == (2 if first == second else 1)
+    assert "succeeded" in project.run(project.block("dkvctl history"))
 
 
-@requires("apscheduler", "gunicorn")
-def test_web_server_with_apscheduler_starts_during_an_outage(project: Project) -> None:
+@requires("gunicorn")
+def test_web_server_starts_during_an_outage(project: Project, kv: Client) -> None:
+    miss_runs(kv, "jobs/report", "every 60s")
     project.local.stop()
     (port,) = free_ports(1)
     replica = start_gunicorn(project, port)
-    wait_for("cannot campaign for leader task", [replica])
+    wait_for("scheduled task 'jobs/report'", [replica])
     assert http_get("127.0.0.1", port, "/").status == 200
     project.local.start()
-    wait_for("sending the report", [replica])
+    wait_for("started the report", [replica])
 
 
-def test_django_command_runs_once_a_day(project: Project) -> None:
-    crontab = project.block("* * *").replace("/srv/shop", str(project.directory))
-    variable, entry = crontab.splitlines()
-    cron_job = f"export {variable}; {entry.split(maxsplit=5)[-1]}"
-    del project.environment["DKVCTL_BUNDLE"]
-    (project.directory / ".venv").symlink_to(Path(sys.executable).parents[1])
-    # These two time zones are a day apart, and their midnight is at least an hour away.
-    hours_west = 10 if datetime.now(UTC).hour in (11, 12) else 12
-    today, tomorrow = f"Etc/GMT+{hours_west}", f"Etc/GMT-{24 - hours_west}"
+def test_django_command_makes_up_a_missed_run_once(project: Project, kv: Client) -> None:
+    commands = project.directory / "shop/management/commands"
+    commands.mkdir(parents=True)
+    (commands / "send_invoices.py").write_text(COMMAND)
+    miss_runs(kv, "jobs/invoices", "0 4 * * * (Europe/Berlin)")
+    replicas = [project.start(project.block("dkvctl cron")) for _ in range(3)]
+    eventually(lambda: last_run(kv, "jobs/invoices").get("outcome") == "succeeded", "the run ends")
+    terminate(replicas)
+    days = find_all(r"invoices of (\S+) 04:00:00", replicas)
+    assert len(days) == len(set(days)) > 0
 
-    def run_on_three_replicas() -> Replica:
-        """Start the command three times at once, and return the replica that does the work."""
-        replicas = [project.spawn(cron_job) for _ in range(3)]
-        eventually(lambda: all(replica.output for replica in replicas), "all replicas decide")
-        (active,) = (replica for replica in replicas if "skipped" not in replica.output)
-        return wait_for("started the invoices", [active])
 
-    project.add_setting(f"TIME_ZONE = {today!r}")
-    killed = run_on_three_replicas()
+@requires("celery", "redis")
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
+def test_celery_beat_outlasts_outages_of_dkv_and_the_broker(project: Project, kv: Client) -> None:
+    (port,) = free_ports(1)
+    project.environment["CELERY_BROKER_URL"] = f"redis://127.0.0.1:{port}"
+    worker_command, beat_command = project.block("celery --app").split("&\n")
+    miss_runs(kv, "jobs/beat/orders", "* * * * * (Europe/Berlin)")
+    project.local.stop()
+    beats = [project.start(beat_command) for _ in range(3)]
+    for beat in beats:
+        wait_for("scheduled task 'jobs/beat/orders'", [beat])
+    project.local.start()
+
+    killed = wait_for("SchedulingError", beats)
     killed.kill_host()
-    (project.directory / "finish").touch()
-    assert "skipped" in project.run(cron_job)
+    beats.remove(killed)
+    project.start(f"redis-server --bind 127.0.0.1 --port {port} --save ''")
+    worker = project.start(worker_command)
+    wait_for("importing the orders", [worker])
 
-    day = killed.output.split()[-1]
-    delete = re.sub(r"\d{4}-\d\d-\d\d", day, project.block("dkvctl delete"))
-    project.run(f"export {variable}; {delete}")
-    assert f"finished the invoices of {day}" in project.run(cron_job)
-    # This replica's cron is late, and starts after the other has finished.
-    assert "skipped" in project.run(cron_job)
+    terminate(beats)
+    assert [beat.process.returncode for beat in beats] == [0, 0]
+    sent = find_all(r"due at (\S+) has succeeded", beats)
+    assert len(sent) == len(set(sent))
+    eventually(lambda: worker.output.count("importing the orders") == len(sent), "all tasks run")
 
-    project.add_setting(f"TIME_ZONE = {tomorrow!r}")
-    active = run_on_three_replicas()
-    assert active.process.wait() == 0
-    assert day not in active.output
+
+@requires("celery", "redis")
+def test_celery_schedules_are_translated_or_refused(project: Project) -> None:
+    (project.directory / "translations.py").write_text(TRANSLATIONS)
+    project.run("python translations.py")
