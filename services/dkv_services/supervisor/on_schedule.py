@@ -1,6 +1,7 @@
 """Run an external command as the function of a scheduled task."""
 
 import asyncio
+import signal
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -64,9 +65,10 @@ class ScheduleRunner:
                 )
                 await task.run(wait=False)
 
-    def _handle_signal(self, _signum: int) -> None:
+    def _handle_signal(self, signum: int) -> None:
         # A second cancellation would close the client, and so free the lock, in mid-run.
         if self._task is not None and not self._task.cancelling():
+            self._log(f"stopping after {signal.Signals(signum).name}")
             self._task.cancel()
 
     async def _run_command(self, run: AsyncScheduledRun) -> None:

@@ -78,7 +78,7 @@ def cron(
     EXPRESSION has the five fields of cron, or six, of which the first is the second. The key NAME
     records its last run and its next due time. A run that is due while all hosts or the cluster are
     down is made up. Of several missed runs, only the latest is. dkvctl outlasts outages, also at
-    its start, and logs its runs on standard error.
+    its start. It logs its runs on standard error, and whatever it waits for, such as a permission.
 
     COMMAND receives the due time in DKV_RUN_DUE (RFC 3339, in --timezone), the attempt's number in
     DKV_RUN_ATTEMPT, and the fencing token in DKV_LOCK_TOKEN. It runs under a lock, and is
