@@ -121,6 +121,7 @@ UNRECORDED_COMMANDS = {
     "context delete": _PRINTS_TEXT,
     "context save": _PRINTS_TEXT,
     "context use": _PRINTS_TEXT,
+    "cron": "leaves standard output to its command",
     "dashboard": _PRINTS_TEXT,
     "export": _WRITES_EXPORT,
     "member promote": "needs a learner, and its --dry-run prints the same rows as the others",

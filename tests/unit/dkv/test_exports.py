@@ -29,13 +29,14 @@ EXPORTS = {
         Cache AsyncCache CacheChange CacheSnapshot
         Discovery AsyncDiscovery Registration AsyncRegistration
         LeaderTask AsyncLeaderTask Leadership AsyncLeadership
+        ScheduledTask AsyncScheduledTask ScheduledRun AsyncScheduledRun
         Semaphore AsyncSemaphore ReadWriteLock AsyncReadWriteLock
         WorkQueue AsyncWorkQueue Worker AsyncWorker Job AsyncJob
     """,
     "dkv.testing": "MemoryCluster",
     "dkv.lowlevel": """
         BackgroundRunner background_runner create_task claim_loop current_time default_lock_value
-        AllOf TxnLease txn_lease ops Response
+        AllOf TxnLease txn_lease ops Response wall_time sleep_until
     """,
 }
 
