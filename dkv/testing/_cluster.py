@@ -195,8 +195,8 @@ class MemoryCluster:
                 for lease in chain(*leases_by_listener.values())
                 if lease.id not in node.state.leases.by_id
             ]
-        if expired_leases:
-            self._notify_holders(expired_leases)
+        # Even if there are none, a holder may be in the middle of reporting a loss.
+        self._notify_holders(expired_leases)
 
     def _advance_disconnected_clients(self, seconds: float) -> None:
         for client, index in self._clients.items():

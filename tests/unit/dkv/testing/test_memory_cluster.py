@@ -1,6 +1,8 @@
 """`MemoryCluster`: its virtual clock, fault injection and access control."""
 
 import asyncio
+import threading
+import time
 from collections.abc import Iterator
 from queue import SimpleQueue
 from typing import Any
@@ -182,3 +184,21 @@ def test_invalid_permission_options_are_rejected(
         memory.client(**options)
     with pytest.raises(Misconfigured, match="no client is named"):
         memory.revoke("unknown")
+
+
+def test_advance_waits_for_a_loss_that_the_holder_is_just_reporting(
+    memory: MemoryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_reporting = threading.Event()
+
+    def log_slowly(*_args: object) -> None:
+        is_reporting.set()
+        time.sleep(0.05)
+
+    holder = memory.client()
+    lease = holder.lease(60)
+    monkeypatch.setattr(holder._background.kv._driver, "log", log_slowly)
+    lease._inner._expire()
+    is_reporting.wait()
+    memory.advance(60)
+    assert lease.lost.is_set()
