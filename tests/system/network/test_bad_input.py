@@ -369,11 +369,13 @@ def flood(harness: AttackHarness, per_message: int) -> set[str]:
         harness.assert_serving()
 
         def is_complete() -> bool:
-            while client.has_reply():
-                codes.append(reply_code(client.receive()))
             return len(codes) + count_dropped() - before >= messages
 
-        wait_until(is_complete, "every reply is received or dropped")
+        # How long the whole flood takes depends on the machine, so only silence is a failure.
+        while not is_complete():
+            wait_until(lambda: client.has_reply() or is_complete(), "a reply arrives or is dropped")
+            while client.has_reply():
+                codes.append(reply_code(client.receive()))
     return set(codes)
 
 
