@@ -7,7 +7,7 @@ import pytest
 from dkv._limits import MS
 from tests.support.seeds import seeds
 from tests.support.simulator.progress import workloads
-from tests.support.simulator.progress.cluster import FAULTS, MBIT, Conditions
+from tests.support.simulator.progress.cluster import FAULTS, MBIT, SLOWEST_SYNC_US, Conditions, Disk
 
 Workload = Callable[[Conditions], None]
 
@@ -22,6 +22,16 @@ def test_work_gets_done_in_the_worst_promised_conditions(workload: Workload) -> 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_broken_member_does_not_stop_the_largest_write(fault: str) -> None:
     workloads.largest_write(Conditions(1, faults=(fault,)))
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", seeds(4))
+@pytest.mark.parametrize("faults", [(), ("dead",)])
+@pytest.mark.parametrize("workload", [workloads.lose_leader, workloads.stall_leader])
+def test_slowest_disks_replace_their_leader(
+    workload: Workload, faults: tuple[str, ...], seed: int
+) -> None:
+    workload(Conditions(seed, faults=faults, disks=(Disk.steady(SLOWEST_SYNC_US),) * 3))
 
 
 @pytest.mark.nightly

@@ -35,6 +35,7 @@ from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
 from dkv._protocol.status import ProcessStatus
 from dkv_actors.core.cluster.key_rotation import CertificateChecks
+from dkv_actors.core.health import LOG, STATE, VITAL_PARTS
 from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
 from dkv_actors.core.limits import READ_CACHE_BYTES, StateLimits
 from dkv_actors.core.messages.address import ClientConnection, Instant, Local, PeerConnection
@@ -57,6 +58,7 @@ from dkv_actors.core.messages.messages import (
     Persist,
     ProbePeer,
     Propose,
+    StallChanged,
     StateCommitted,
     StatusCollected,
     Stop,
@@ -64,7 +66,7 @@ from dkv_actors.core.messages.messages import (
 )
 from dkv_actors.core.raft.roles import Leader
 from dkv_actors.core.raft.settings import RETENTION, LogRetention, RaftSettings
-from dkv_actors.core.timing import Timing
+from dkv_actors.core.timing import STALL_US, Timing
 from dkv_actors.runtime.assembly import Actors, NodeSpec, assemble
 from dkv_actors.runtime.facade import ActorFacade
 from dkv_actors.runtime.settings import Settings
@@ -90,6 +92,8 @@ ACTORS = (Local.CONSENSUS, Local.LOG, Local.STATE_MACHINE, Local.GATEWAY)
 EPOCH_MS = 1_800_000_000_000  # The Unix time at which virtual time begins.
 _CONSENSUS = Local.CONSENSUS  # Enum lookups are slow.
 _SLOW_SYNC_RATE = 0.1  # The fraction of state.db commits that take up to `slow_commit_us`.
+_LOG_SYNC_STEPS = frozenset({"log.commit", "watermark.write"})
+_SYNCS_PER_CHECKPOINT = 3  # SQLite syncs the WAL, the database, and then the WAL's new header.
 OutcomesCallback = Callable[[list[Outcome]], None]
 
 
@@ -146,6 +150,12 @@ class Node:
         # real event loop. Otherwise the other actors keep running.
         self.syncs_inline = False
         self.stall_us = 0  # Extra duration of the next log sync only.
+        # The same range for state.db. By default, a few commits take up to `World.slow_commit_us`.
+        self.state_sync_us: tuple[int, int] | None = None
+        self.state_stall_us = 0  # Extra duration of the next sync of state.db only.
+        self.checkpoint_interval = 0  # If set, a file is checkpointed after this many writes.
+        self.writes: Counter[str] = Counter()
+        self.stalled_parts: set[str] = set()  # What a real node's watchdog would report.
 
     @property
     def key(self) -> bytes:
@@ -297,6 +307,7 @@ class World(AdminMixin, Network):
         node.refuses_connections = False
         node.stopped = set()
         node.log_lines = []
+        node.stalled_parts = set()
         disk = node.disk
         disk.all_versions = self.all_versions
         try:
@@ -338,7 +349,31 @@ class World(AdminMixin, Network):
             self.deliver(node.name, Local.STATE_MACHINE, StateCommitted())
 
         is_slow = self.rng.random() < _SLOW_SYNC_RATE
-        self.after(self.random_int(200, self.slow_commit_us if is_slow else 3_000), on_synced)
+        sync_us = node.state_sync_us or (200, self.slow_commit_us if is_slow else 3_000)
+        first_us = self.random_int(*sync_us) + node.state_stall_us
+        node.state_stall_us = 0
+        self.after(self._time_syncs(node, STATE, first_us, sync_us, count=1), on_synced)
+
+    def _time_syncs(
+        self, node: Node, part: str, first_us: int, sync_us: tuple[int, int], count: int
+    ) -> int:
+        """Return how long `count` syncs take that start now, and let the watchdog see a stall."""
+        total_us = first_us + sum(self.random_int(*sync_us) for _ in range(count - 1))
+        if total_us > STALL_US:
+            report = partial(self._report_stall, node, node.incarnation, part)
+            self.after(STALL_US, partial(report, is_stalled=True))
+            self.after(total_us, partial(report, is_stalled=False))
+        node.writes[part] += 1
+        if node.checkpoint_interval and node.writes[part] % node.checkpoint_interval == 0:
+            total_us += sum(self.random_int(*sync_us) for _ in range(_SYNCS_PER_CHECKPOINT))
+        return total_us
+
+    def _report_stall(self, node: Node, incarnation: int, part: str, *, is_stalled: bool) -> None:
+        if node.incarnation == incarnation:
+            parts = node.stalled_parts
+            (parts.add if is_stalled else parts.discard)(part)
+            first_part = next((each for each in VITAL_PARTS if each in parts), "")
+            self.deliver(node.name, _CONSENSUS, StallChanged(first_part))
 
     def crash(self, name: str) -> None:
         """Cut the node's power, which loses unsynced writes and all messages between its actors."""
@@ -520,8 +555,9 @@ class World(AdminMixin, Network):
             self.crash(node.name)
             return
         duration_us = self.random_int(10, 80)
-        if runner.synced_file and len(node.disk.injector.steps) > steps_before:
-            duration_us = node.disk.sync_us
+        if runner.synced_file and (steps := node.disk.injector.steps[steps_before:]):
+            count = sum(step in _LOG_SYNC_STEPS for step in steps)
+            duration_us = self._time_syncs(node, LOG, node.disk.sync_us, node.sync_us, count)
             node.stall_us = 0
             for other in node.runners.values() if is_inline else ():
                 other.busy_until = max(other.busy_until, self.now_us + duration_us)

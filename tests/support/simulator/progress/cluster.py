@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any, NamedTuple, Self, TypeVar
 
+from dkv._errors import Code, RequestError
 from dkv._limits import KIB, MS, SECOND, RequestLimits
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
@@ -22,6 +23,13 @@ _CALL_TIMEOUT_S = 120.0
 _PATIENCE_US = 300 * SECOND
 # What a link may carry per second besides payload: heartbeats, and the bystander's requests.
 _OVERHEAD_BYTES_PER_S = 8 * KIB
+
+SLOWEST_SYNC_US = 600 * MS
+_FAST_SYNC_US = (200, 3 * MS)
+_CHECKPOINT_INTERVALS = (20, 40)  # Far shorter than a real log's, so that each run has some.
+# A write may wait for the log's previous turn. Each turn syncs log.db and the watermark, and a
+# checkpoint adds three syncs.
+_SYNCS_PER_WRITE = 10
 
 
 def _fill_disk(world: World, name: str) -> None:
@@ -46,6 +54,26 @@ FAULTS: dict[str, Callable[[World, str], None]] = {
 }
 
 
+class Disk(NamedTuple):
+    """The minimum and maximum duration of a member's syncs, for the log and for state.db."""
+
+    log_us: tuple[int, int] = _FAST_SYNC_US
+    state_us: tuple[int, int] = _FAST_SYNC_US
+
+    @classmethod
+    def steady(cls, sync_us: int) -> Self:
+        return cls((sync_us, sync_us), (sync_us, sync_us))
+
+    @classmethod
+    def generate(cls, rng: Random) -> Self:
+        def draw() -> tuple[int, int]:
+            max_us = rng.choice((50 * MS, 300 * MS, SLOWEST_SYNC_US, rng.randint(3, 600) * MS))
+            return rng.choice((_FAST_SYNC_US, (200, max_us), (max_us, max_us), (max_us, max_us)))
+
+        log_us = draw()
+        return cls(log_us, rng.choice((log_us, draw())))
+
+
 class Conditions(NamedTuple):
     """The circumstances of a run.
 
@@ -56,6 +84,8 @@ class Conditions(NamedTuple):
         round_trip_us: The round trip between two members.
         faults: One key of `FAULTS` for each follower that is broken for good.
         via_follower: Whether the workload's client can reach only one node, a follower.
+        disks: Each member's disk. By default, all are fast.
+        election_us: The election timeout, if it is longer than the links require.
     """
 
     seed: int
@@ -64,11 +94,14 @@ class Conditions(NamedTuple):
     round_trip_us: int = 1 * MS
     faults: tuple[str, ...] = ()
     via_follower: bool = False
+    disks: tuple[Disk, ...] = ()
+    election_us: int = 0
 
     @classmethod
     def generate(cls, seed: int) -> Self:
         rng = Random(f"conditions {seed}")
         size = rng.choice((3, 5))
+        disks = tuple(Disk.generate(rng) for _ in range(size))
         return cls(
             seed,
             size,
@@ -76,7 +109,13 @@ class Conditions(NamedTuple):
             round_trip_us=rng.choice((1, 50, 150)) * MS,
             faults=tuple(rng.choices(list(FAULTS), k=rng.randint(0, size // 2))),
             via_follower=rng.random() < 0.4,
+            disks=rng.choice(((), (), disks, disks[:1] * size)),
         )
+
+    @property
+    def disk_delay_us(self) -> int:
+        """The longest that the disks can delay a write."""
+        return _SYNCS_PER_WRITE * max((max(*log, *state) for log, state in self.disks), default=0)
 
     @property
     def timing(self) -> Timing:
@@ -84,7 +123,9 @@ class Conditions(NamedTuple):
         largest_entry_bytes = RequestLimits().request_bytes_max * (self.size - 1)
         largest_entry_us = largest_entry_bytes * SECOND // self.bytes_per_s
         election_us = max(
-            Timing().election_us_min, 10 * self.round_trip_us, largest_entry_us * 5 // 4
+            self.election_us or Timing().election_us_min,
+            10 * self.round_trip_us,
+            largest_entry_us * 5 // 4,
         )
         heartbeat_us = max(Timing().heartbeat_us, 2 * self.round_trip_us)
         return Timing(heartbeat_us, election_us, 2 * election_us, step_down_us=2 * election_us)
@@ -93,11 +134,12 @@ class Conditions(NamedTuple):
 class Cluster:
     """A serving cluster. Leaving the `with` block checks that the bystander was served throughout.
 
-    The bystander holds a lease, and makes one small write at a time.
+    The bystander holds a lease, and makes one small write at a time. Both must allow for each of
+    the `loaded_nodes`, through which large writes arrive at once.
 
     Attributes:
         world: The simulation.
-        leader: The leader's name, which only `transfer_leadership` may change.
+        leader: The leader's name, which only `transfer_leadership` and `recover` may change.
         followers: The names of the followers that work.
         client: The workload's client.
         max_pause_us: How long the bystander may have to wait for a write.
@@ -109,6 +151,7 @@ class Cluster:
         limits: StorageLimits | None = None,
         retention: LogRetention = RETENTION,
         sizes: StepSizes = STEP_SIZES,
+        loaded_nodes: int = 1,
     ) -> None:
         self.conditions = conditions
         names = [f"n{i + 1}" for i in range(conditions.size)]
@@ -121,8 +164,11 @@ class Cluster:
             traced=False,
         )
         self.world = world
-        # Progress is promised only on disks that sync within the election timeout.
-        world.slow_commit_us = min(world.slow_commit_us, world.timing.election_us_min)
+        world.slow_commit_us = SLOWEST_SYNC_US
+        for node, disk in zip(world.nodes.values(), conditions.disks, strict=False):
+            node.sync_us, node.state_sync_us = disk
+            node.checkpoint_interval = world.random_int(*_CHECKPOINT_INTERVALS)
+            node.syncs_inline = True
         world.limit_links(conditions.bytes_per_s, conditions.round_trip_us)
         for node in world.nodes.values():
             node.spec = update_spec(node.spec, policy=limits or StorageLimits())
@@ -136,16 +182,19 @@ class Cluster:
 
         self._processes: list[ClientProcess] = []
         self.client = self.connect(*self.followers[:1] * conditions.via_follower)
-        self.max_pause_us = 2 * world.timing.election_us_min
-        self._longest_pause_us = 0
+        delay_us = loaded_nodes * world.timing.election_us_min + conditions.disk_delay_us
+        self.max_pause_us = world.timing.election_us_min + delay_us
+        self._ttl_s = max(10, 3 * delay_us / SECOND)  # The least that clients are told to choose.
         self._is_finishing = False
-        self._bystander = self.connect()
-        # Clients are told to choose a TTL of at least three election timeouts.
-        ttl_s = max(10, 3 * world.timing.election_us_min / SECOND)
-        self._lease = self._bystander.run(self._bystander.kv.lease(ttl_s).__aenter__())
-        self._writes = self._bystander.start(self._write_one_at_a_time())
+        self._start_bystander()
         self.run(self.client.kv.delete("the first write opens a session"))
         self.reset_traffic()
+
+    def _start_bystander(self) -> None:
+        self._longest_pause_us = 0
+        self._bystander = self.connect()
+        self._lease = self._bystander.run(self._bystander.kv.lease(self._ttl_s).__aenter__())
+        self._writes = self._bystander.start(self._write_one_at_a_time())
 
     def connect(self, *names: str) -> ClientProcess:
         """Start a client that can reach these nodes, or by default all."""
@@ -171,11 +220,40 @@ class Cluster:
     def transfer_leadership(self) -> None:
         """Let a working follower take over."""
         target = self.followers.pop(0)
-        self.world.call_admin(self.leader, "leader_transfer", name=target)
+        result = self.world.call_admin(self.leader, "leader_transfer", name=target)
+        self.require(result == {"leader": target}, f"the transfer failed with {result!r}")
         self.world.run_until(lambda: self.world.leader() == target)
         self.followers.append(self.leader)
         self.leader = target
         self._term += 1
+
+    def recover(self, within_us: int) -> None:
+        """Check that a write commits this soon after the leader's loss, and keep the next leader.
+
+        A new bystander starts, because the last one had to wait for the election.
+        """
+        world = self.world
+        members = {self.leader, *self.followers}
+        start_us = world.now_us
+        write = self.client.start(self._write_until_accepted())
+        world.run_until(lambda: write.done() or world.now_us > start_us + within_us, _PATIENCE_US)
+        new_terms = max(world.nodes[name].raft.term for name in world.running()) - self._term
+        self.require(write.done(), f"no write for {within_us / SECOND} s and {new_terms} terms")
+        write.result()
+        self._bystander.kill()
+        self.leader = world.leader() or ""
+        self.followers = sorted(members - {self.leader})
+        self._term = world.nodes[self.leader].raft.term
+        self._start_bystander()
+
+    async def _write_until_accepted(self) -> None:
+        while True:
+            try:
+                await self.client.kv.delete("after the election")
+                return
+            except RequestError as error:
+                # While there is no leader, a member with a full disk has the last word.
+                self.require(error.code is Code.DISK_LOW, f"the write failed: {error}")
 
     def require(self, condition: object, problem: str) -> None:
         __tracebackhide__ = True

@@ -23,6 +23,9 @@ from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.steps import StepSizes
 from dkv_actors.core.messages.messages import MAX_CHUNKS_IN_FLIGHT, DiskPressure
 from dkv_actors.core.raft.settings import LogRetention
+from dkv_actors.core.timing import STALL_US
+from dkv_actors.gateway.watches import WATCH_LEADERLESS_US
+from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_OPERATIONS
 from tests.support.simulator.progress.cluster import FAULTS, MBIT, Cluster, Conditions
 
 
@@ -56,7 +59,9 @@ def bulk_load(conditions: Conditions) -> None:
 
 def transfer_during_bulk_load(conditions: Conditions) -> None:
     """The writes that a leadership transfer interrupts do not flood the new leader."""
-    with Cluster(conditions._replace(via_follower=False)) as cluster:
+    # If the disks make the election slow, the client spreads its writes over all nodes meanwhile.
+    loaded_nodes = conditions.size if conditions.disks else 1
+    with Cluster(conditions._replace(via_follower=False), loaded_nodes=loaded_nodes) as cluster:
         world = cluster.world
         kv = cluster.client.kv
         cluster.client.engine.limit_link(1_000 * MBIT)
@@ -202,7 +207,7 @@ def low_disk(conditions: Conditions) -> None:
         kv = cluster.client.kv
         cluster.run(kv.put("old", "value"))
         world.nodes[cluster.followers[-1]].disk.pressure = DiskPressure.LOW
-        world.run(2 * max(world.timing.step_down_us, world.timing.stall_us))
+        world.run(2 * max(world.timing.step_down_us, STALL_US))
         try:
             cluster.run(kv.put("new", "value"))
             cluster.require(False, "a put was accepted")
@@ -236,6 +241,7 @@ def reset_connections(conditions: Conditions) -> None:
         link = cluster.followers[0], cluster.leader
         # Reconnecting, noticing the loss and repeating the request take a few heartbeats.
         limit_us = 400 * MS + 4 * world.timing.heartbeat_us + 4 * conditions.round_trip_us
+        limit_us += conditions.disk_delay_us
         for _ in range(6):
             call = cluster.client.start(rng.choice((kv.add, lambda key, _: kv.get(key)))("n", 1))
             world.run(rng.randrange(2 * conditions.round_trip_us))
@@ -255,9 +261,80 @@ def leave_broken_node(conditions: Conditions) -> None:
         FAULTS[fault](world, broken)
         # A node sees that it lags only once the write is committed, so it may send one notice.
         limit_us = PROGRESS_NOTICE_INTERVAL_US + 1_600 * MS + 10 * conditions.round_trip_us
+        limit_us += conditions.disk_delay_us
         # The client cannot tell which of the two is broken, and takes them in turn.
         for _ in range(2):
             client.run(client.kv.put("k", "v"), limit_us)
+
+
+def lose_leader(conditions: Conditions) -> None:
+    """After a restart or the leader's loss, slow disks elect a leader, and keep it."""
+    rng = Random(conditions.seed)
+    with Cluster(_with_any_timeout(conditions, rng)) as cluster:
+        world = cluster.world
+        world.run(rng.randrange(2 * SECOND))
+        names = rng.choice(([cluster.leader], [cluster.leader, *cluster.followers]))
+        stop = rng.choice((world.crash, world.kill, world.stop))
+        for name in names:
+            stop(name)
+        # The leader need not return if a majority is left without it.
+        if len(conditions.faults) < conditions.size // 2 and rng.random() < 0.5:
+            names.remove(cluster.leader)
+        world.run(rng.choice((0, rng.randrange(3 * SECOND))))
+        for name in names:
+            world.start_node(name)
+        cluster.recover(max(30 * SECOND, 5 * world.timing.election_us_max))
+        world.run(10 * SECOND)
+
+
+def stall_leader(conditions: Conditions) -> None:
+    """A stall of the leader's disk costs no election timeout, and a hung disk the leadership."""
+    rng = Random(conditions.seed)
+    stall_us = rng.choice((4 * SECOND, 3_600 * SECOND))
+    conditions = conditions._replace(faults=conditions.faults[1:])
+    with Cluster(_with_any_timeout(conditions, rng)) as cluster:
+        world = cluster.world
+        node = world.nodes[cluster.leader]
+        node.syncs_inline = False  # An inline stall is the same as a frozen process.
+        world.run(rng.randrange(2 * SECOND))
+        if rng.random() < 0.7:
+            node.stall_us = stall_us
+        else:
+            node.state_stall_us = stall_us
+        world.run_until(lambda: bool(node.stalled_parts))
+        limit_us = SECOND + 10 * conditions.round_trip_us + 3 * conditions.disk_delay_us
+        world.run_until(lambda: not node.is_leader or not node.stalled_parts, limit_us)
+        cluster.recover(limit_us + 2 * SECOND)
+        world.run(5 * SECOND)
+
+
+def watch_lagging_node(conditions: Conditions) -> None:
+    """A watch leaves a node that logs the entries, but applies them late or never."""
+    sync_us = Random(conditions.seed).choice((STALL_US - 100 * MS, 3_600 * SECOND))
+    with Cluster(conditions._replace(faults=conditions.faults[1:])) as cluster:
+        world = cluster.world
+        kv = cluster.client.kv
+        lagging = cluster.followers[-1]
+        revision = cluster.run(kv.put("watched", "old")).mod_revision
+        world.nodes[lagging].state_sync_us = (sync_us, sync_us)
+        for _ in range(8):  # Each round fills a commit of state.db.
+            cluster.run(_gather(lambda _: kv.delete("missing"), STATE_COMMIT_OPERATIONS))
+        cluster.run(kv.put("watched", "new"))
+        poll = ops.Watch(b"watched", b"x", revision=revision + 1, wait_ms=60_000)
+        request_id = world.send(lagging, poll.to_wire(), ttl_ms=60_000)
+        # The node may just reach an earlier index in time, and then lags for as long again.
+        world.run(2 * max(WATCH_LEADERLESS_US, world.timing.election_us_max) + SECOND)
+        outcome = world.get_outcome(request_id)
+        is_told = outcome and (outcome.code == "no_leader" or "new" in repr(outcome.result))
+        cluster.require(is_told, f"the watch has neither moved nor seen the change: {outcome}")
+
+
+def _with_any_timeout(conditions: Conditions, rng: Random) -> Conditions:
+    """Mostly choose links on which the default timeouts suffice, and sometimes raise those."""
+    if rng.random() < 0.2:
+        return conditions
+    election_us = rng.choice((0, 0, 1 * SECOND, 8 * SECOND))
+    return conditions._replace(bytes_per_s=1_000 * MBIT, round_trip_us=MS, election_us=election_us)
 
 
 async def _gather(call: Callable[[int], Awaitable[object]], count: int) -> None:
@@ -276,6 +353,9 @@ WORKLOADS = (
     small_disks,
     reset_connections,
     leave_broken_node,
+    lose_leader,
+    stall_leader,
+    watch_lagging_node,
 )
 
 
