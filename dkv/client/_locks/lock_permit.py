@@ -200,12 +200,15 @@ class LockPermit(AsyncPermit):
         if poll.wait_ms <= 0:
             return False
         try:
-            holder = WatchResult.from_wire((await self._kv.execute(poll)).result).lock_holder
+            response = await self._kv.execute(poll)
         except (Unavailable, Compacted):
             return False
+        holder = WatchResult.from_wire(response.result).lock_holder
         # A key that was written since its creation may have left the queue and returned.
         if holder.lease != self._lease.id or holder.mod_revision != self.token:
             return False
+        # The holder's watch starts here, so that it fails if a restore undoes the handover.
+        self._position.revision = response.store_revision
         # If this process was paused or the node lags, the lease may have been revoked since. The
         # key was put after `_created_at`, so this is an upper bound for both delays together.
         delay = clock() - self._created_at - holder.age_ms / 1_000

@@ -28,7 +28,7 @@ class Scenario:
         self.anna, self.ben, self.olga = self.processes
         self.annas_permit = self.anna.run(self.anna.kv.election("job", ttl=600).campaign("anna"))
         self.bens_campaign = self.ben.start(self.ben.kv.election("job", ttl=600).campaign("ben"))
-        world.run(SECOND)
+        world.run(500 * MS)
         self.annas_item = self.olga.run(self.olga.kv.election("job").leader())
         self.annas_fence = self.annas_permit.held
 
@@ -155,8 +155,12 @@ def test_restore_that_undoes_proclaims_does_not_weaken_fence(scenario: Scenario)
     assert scenario.is_fence_valid(scenario.bens_campaign.result().held) is True
 
 
-def test_holder_loses_lock_when_restore_brings_back_predecessor(scenario: Scenario) -> None:
+@pytest.mark.parametrize("waited_ms", [0, 2_000], ids=["first poll", "later watch"])
+def test_holder_loses_lock_when_restore_brings_back_predecessor(
+    scenario: Scenario, waited_ms: int
+) -> None:
     world = scenario.world
+    world.run(waited_ms * MS)
     backup = take_backup(world, lambda _part: "n1")
     scenario.anna.run(scenario.annas_permit.release())
     scenario.ben.run(scenario.bens_campaign)
