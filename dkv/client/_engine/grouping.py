@@ -184,6 +184,7 @@ class CallGroup:
         location: The id of the endpoint where the group is in flight, or QUEUED, READY or PAUSED.
         failed_endpoints: The endpoints that could not serve the latest attempts, oldest first.
         immediate_retries: The number of retries after session or authentication errors.
+        limited_attempts: The number of rejections with errors that are retried only a few times.
         message_ids: The ids of the attempts that may still get a response.
         missing_results: How many operations of the last attempt still lack a response.
         sent_bytes: The size of the last attempt's message.
@@ -207,6 +208,7 @@ class CallGroup:
         "is_write",
         "kind",
         "last_deadline_us",
+        "limited_attempts",
         "location",
         "maybe_applied",
         "message_ids",
@@ -248,6 +250,7 @@ class CallGroup:
         self.failed_endpoints: tuple[int, ...] = ()
         self.attempt_count = 0
         self.immediate_retries = 0
+        self.limited_attempts = 0
         self.message_ids: list[int] = []
         self.missing_results = 0
         self.sent_bytes = 0

@@ -834,8 +834,11 @@ class RetryEngine:
         if error.applied == "no":
             group.rejection = rejection
         may_retry = error.retry != "never" and (error.applied == "no" or group.is_retry_safe)
-        # NEVER_US is just a huge number here: other errors have no attempt limit.
-        if may_retry and group.attempt_count < _MAX_ATTEMPTS.get(error.code, NEVER_US):
+        if error.code in _MAX_ATTEMPTS:
+            # Other attempts do not count, such as those during an election.
+            group.limited_attempts += 1
+            may_retry &= group.limited_attempts < _MAX_ATTEMPTS[error.code]
+        if may_retry:
             self._back_off(group, endpoint, error)
         else:
             self._fail_group(group, lambda: self._build_error(group, rejection))

@@ -440,6 +440,16 @@ def test_out_of_space_error_is_reported_after_five_attempts() -> None:
     assert (client.error.code, client.error.applied, client.sent) == (code, "no", [])
 
 
+def test_attempts_during_an_election_do_not_count_towards_those_five() -> None:
+    client = ClientHarness()
+    client.reject(client.put(), Code.NO_LEADER)
+    for code in [Code.NO_LEADER] * 4 + [Code.DISK_LOW]:
+        client.wait(500 * MS)
+        client.reject(client.take("put"), code)
+    client.wait(500 * MS)
+    assert client.take("put")
+
+
 def test_session_lost_on_retry_is_uncertain() -> None:
     client = ClientHarness()
     client.put()
