@@ -5,9 +5,10 @@ from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.core.raft import transfer
 from dkv_actors.core.raft.core import Raft
-from dkv_actors.core.raft.member_health import is_alive
+from dkv_actors.core.raft.member_health import get_health, is_alive
 from dkv_actors.core.raft.quorum import majority
 from dkv_actors.core.raft.roles import Leader
+from dkv_actors.core.timing import STALL_US
 
 # A state machine can be busy without being stalled. If it applies no waiting entry for this many
 # stall timeouts, the leader transfers its leadership all the same.
@@ -65,23 +66,27 @@ class Handover:
         """Transfer leadership to a healthy voter if this node is stalled.
 
         Every write passes through the leader. Requests would pile up on a stalled leader, and the
-        whole cluster would stop accepting writes even though the other members are healthy.
+        whole cluster would stop accepting writes even though the other members are healthy. A
+        successor that is low on disk space will do, because it can still expire and compact.
         """
         raft = self._raft
         leader = self._leader
         problem = stall_problem(raft.stalled_component)
-        is_slow = self._track_apply() > _SLOW_APPLY_STALL_TIMEOUTS * raft.timing.stall_us
+        is_slow = self._track_apply() > _SLOW_APPLY_STALL_TIMEOUTS * STALL_US
         if not problem and is_slow:
             # No thread hangs, but entries are waiting. This happens, for example, while a large
             # database is verified after a restart.
             problem = "is applying log entries too slowly"
         if not problem or leader.transfer.target or raft.now.us < self._backoff_until_us:
             return
-        if targets := transfer.healthy_targets(raft, leader):
+        targets = [
+            name
+            for name in transfer.eligible_targets(raft, leader)
+            if get_health(raft, leader, name).stores_entries
+        ]
+        if targets:
             # Writes wait during a transfer, so a failed transfer must not be repeated at once.
-            self._backoff_until_us = (
-                raft.now.us + raft.timing.election_us_max + raft.timing.stall_us
-            )
+            self._backoff_until_us = raft.now.us + raft.timing.election_us_max + STALL_US
             message = f"transferring leadership to {targets[0]}, because this node {problem}"
             raft.send(
                 Local.EVENT_LOOP,

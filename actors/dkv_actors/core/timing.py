@@ -18,7 +18,6 @@ class Timing(NamedTuple):
         append_delay_us: How long the leader may delay entries and commit notifications for
             followers that it does not need for a quorum, in order to batch them.
         append_delay_us_max: How far that delay may grow while a quorum keeps committing entries.
-        stall_us: A leader steps down if a write to its own disk takes longer.
     """
 
     heartbeat_us: int = 100 * MS
@@ -27,4 +26,3 @@ class Timing(NamedTuple):
     step_down_us: int = 1_000 * MS
     append_delay_us: int = 10 * MS
     append_delay_us_max: int = 40 * MS
-    stall_us: int = STALL_US

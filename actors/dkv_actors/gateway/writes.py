@@ -74,6 +74,7 @@ class ClientWrites:
         self._window = ProposalWindow(queueing_us=context.timing.heartbeat_us)
         self._queue: FairQueue[PendingWrite] = FairQueue(self._window.admit)
         self._linger_until_us = 0
+        self._paused_until_us = 0
         self._next_renewals_us = 0
         self._renewed_us: dict[bytes, int] = {}  # When each connection's last renewal was answered.
         self._next_expiry_check_us = 0
@@ -143,8 +144,10 @@ class ClientWrites:
             else:
                 due_us = min(due_us, self._next_renewals_us)
         window = self._window
-        while self._queue.flows and window.room > 0:
+        while self._queue.flows and window.room > 0 and now_us >= self._paused_until_us:
             self._queue.serve(window.room)
+        if now_us < self._paused_until_us:
+            due_us = min(due_us, self._paused_until_us)
         if has_leader and window.admitted:
             is_under_load = self._tracker.op_count > LIGHT_LOAD_OPERATIONS
             if is_under_load and window.batches and now_us < self._linger_until_us:
@@ -187,6 +190,7 @@ class ClientWrites:
     def reset_window(self) -> None:
         """Treat all batches in flight as lost, and the latency to the leader as unknown."""
         self._window.reset()
+        self._paused_until_us = 0
 
     def _expire(self) -> None:
         """Fail the unproposed writes whose deadline has passed."""
@@ -313,6 +317,8 @@ class ClientWrites:
         if retries:
             retry_us = self._context.now.us + RECHECK_INTERVAL_US
             self._tracker.add_batch(self, retries, retry_us)
+            # The queued writes would be refused too, and as retries they would all become urgent.
+            self._paused_until_us = retry_us
 
     def _complete(self, request: PendingWrite, response: bytes) -> None:
         if request.flags.reads and not has_errors(response):

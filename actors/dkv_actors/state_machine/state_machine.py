@@ -111,7 +111,7 @@ class StateMachine:
             runner, stores, counters, sizes.staged_bytes, self._install_snapshot
         )
         self._has_reported_cluster_id = False
-        self._reported_index = 0  # The last applied entry that the log actor knows of.
+        self._reported_index = 0  # The last applied entry that `AppliedUpTo` has reported.
         # What `_publish_access` last reported.
         self._published_access: Access | None = None
         self._published_is_current = False
@@ -235,7 +235,8 @@ class StateMachine:
             outbox.append((GATEWAY, ClusterIdAssigned(state.incarnation.cluster_id)))
         if state.applied_index != self._reported_index:
             self._reported_index = state.applied_index
-            outbox.append((Local.LOG, AppliedUpTo(state.applied_index)))
+            applied = AppliedUpTo(state.applied_index)
+            outbox += [(Local.CONSENSUS, applied), (Local.LOG, applied)]
         if now_us >= self._commits.deadline:
             self._commits.begin(state, now_us, outbox)
             # Abort a snapshot transfer if log replication has advanced the state past it.

@@ -5,9 +5,12 @@ from collections.abc import Callable
 from dkv._limits import MS
 from dkv.client._engine.node_selector import NodeSelector
 from dkv.client._engine.retries import RetryEngine
+from dkv_actors.consensus.handover import Handover
 from dkv_actors.consensus.write_admission import WriteAdmission
 from dkv_actors.core.kv import retention
-from dkv_actors.core.raft import log_retention, proposals
+from dkv_actors.core.raft import log_retention, proposals, transfer
+from dkv_actors.core.raft.core import Raft
+from dkv_actors.core.raft.log_writer import LogWriter
 from dkv_actors.core.raft.progress import ReportedStatus
 from dkv_actors.gateway.progress_notices import ProgressNotices
 from dkv_actors.gateway.replies import ReplySender
@@ -16,10 +19,11 @@ from dkv_actors.gateway.writes import ClientWrites
 from dkv_actors.state_machine import snapshot_sender
 from tests.simulation.mutants import Edit, Mutant
 from tests.support.simulator.progress import workloads
-from tests.support.simulator.progress.cluster import MBIT, Conditions
+from tests.support.simulator.progress.cluster import MBIT, SLOWEST_SYNC_US, Conditions, Disk
 
 _SLOW = Conditions(0, size=5)
 _DISTANT = Conditions(0, bytes_per_s=100 * MBIT, round_trip_us=150 * MS)
+_SLOW_DISKS = Conditions(0, disks=(Disk.steady(SLOWEST_SYNC_US),) * 3)
 
 
 def _run(workload: Callable[[Conditions], None], conditions: Conditions) -> Callable[[int], None]:
@@ -130,5 +134,51 @@ PROGRESS = (
         "The log is kept for a dead member until puts are rejected.",
         _run(workloads.small_disks, _SLOW),
         (Edit(log_retention, "trim", "raft.disk.available_bytes - WINDOW_BYTES", "2**40"),),
+    ),
+    Mutant(
+        "election_outruns_disks",
+        "A new term begins while the votes of the last one are being written.",
+        _run(workloads.lose_leader, _SLOW_DISKS),
+        (Edit(LogWriter, "start_write", "now_us, has_new_vote)", "now_us, False)"),),
+    ),
+    Mutant(
+        "late_votes_ignored",
+        "A candidate gives up before slow disks have written its votes.",
+        _run(workloads.lose_leader, _SLOW_DISKS),
+        (Edit(Raft, "become_pre_candidate", "self.candidacy", "None"),),
+    ),
+    Mutant(
+        "stalled_leader_steps_down_silently",
+        "After a short stall, the followers wait for a whole election timeout.",
+        _run(workloads.stall_leader, _DISTANT),
+        (
+            Edit(
+                Handover,
+                "_hand_over_if_stalled",
+                "transfer.start(raft, leader, targets[0])",
+                "raft.become_follower(raft.term)",
+            ),
+        ),
+    ),
+    Mutant(
+        "transfer_outruns_disks",
+        "A leader with a hung disk stays, because its successor's disk is slow.",
+        _run(workloads.stall_leader, _SLOW_DISKS),
+        (Edit(transfer, "start", "replication_timeout_us(raft)", "raft.timing.election_us_min"),),
+    ),
+    Mutant(
+        "refused_writes_drain_the_queue",
+        "During a transfer, a whole bulk load turns into retries, which overtake other writes.",
+        _run(
+            workloads.transfer_during_bulk_load,
+            _SLOW._replace(disks=(Disk.steady(SLOWEST_SYNC_US),) * 5),
+        ),
+        (Edit(ClientWrites, "handle_rejection", "self._paused_until_us = retry_us", "pass"),),
+    ),
+    Mutant(
+        "lag_ignores_the_state_machine",
+        "A node that no longer applies entries tells its watches that nothing has changed.",
+        _run(workloads.watch_lagging_node, _DISTANT),
+        (Edit(Raft, "report_leader_contact", ".applied_index", ".dispatched_index"),),
     ),
 )

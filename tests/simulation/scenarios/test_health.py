@@ -70,10 +70,7 @@ FAULTS = ("low disk", "full disk", "hung log", "hung state")
 
 
 def inject_fault(world: World, name: str, fault: str) -> None:
-    """Make a member unhealthy while it continues to respond to heartbeats.
-
-    The member does not report a hung log itself.
-    """
+    """Make a member unhealthy while it continues to respond to heartbeats."""
     if fault == "hung state":
         # Tell Raft that writes to state.db hang. `StallChanged("")` reports the recovery.
         world.deliver(name, Local.CONSENSUS, StallChanged(STATE))
@@ -190,3 +187,14 @@ def stalled_leader_hands_over(seed: int) -> None:
 
 def test_stalled_leader_transfers_leadership_and_logs_reason() -> None:
     stalled_leader_hands_over(1)
+
+
+def test_leader_with_hung_log_hands_over_to_member_that_is_low_on_space() -> None:
+    world = World(seed=1)
+    leader = world.serve()
+    for name in sorted(set(world.names) - {leader}):
+        inject_fault(world, name, "low disk")
+    world.run(SECOND)
+    inject_fault(world, leader, "hung log")
+    world.submit(leader, "delete", key=b"k")
+    world.run_until(lambda: world.leader() not in (None, leader), 4 * SECOND)

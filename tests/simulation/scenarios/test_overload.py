@@ -13,6 +13,7 @@ from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.entries import WINDOW_BYTES, entry_bytes
 from dkv_actors.core.messages.messages import Apply, FromClient
 from dkv_actors.core.raft.settings import MAX_BACKLOG_BYTES, RETENTION
+from dkv_actors.core.timing import STALL_US
 from dkv_actors.log.log import MAX_FETCH_BYTES
 from tests.support.actors.gateway_harness import GatewayHarness
 from tests.support.protocol.requests import execute_op, leased_put, pick_follower, txn
@@ -192,11 +193,11 @@ def test_leader_with_hung_state_machine_is_replaced() -> None:
     follower = pick_follower(world)
     world.message_filter = lambda name, _actor, msg: name != leader or type(msg) is not Apply
     assert world.put(follower, b"k", b"v").ok
-    # `stall_us` is the timeout for a hanging disk write. A leader that applies no entries hands
+    # `STALL_US` is the timeout for a hanging disk write. A leader that applies no entries hands
     # over after ten times that long.
-    world.run(9 * world.timing.stall_us)
+    world.run(9 * STALL_US)
     assert world.leader() == leader
-    world.run(2 * world.timing.stall_us)
+    world.run(2 * STALL_US)
     assert world.leader() not in (None, leader)
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from dkv._limits import MIB
 from tests.support.external.c_compiler import NEEDS_PRELOAD, build_library
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.metrics import read_metric, wait_for_status
@@ -70,3 +71,27 @@ def test_leader_with_hung_fsync_fails_liveness_and_is_replaced(cluster: Cluster)
         assert item is not None
         assert item.value == b"new"
     wait_for_status(cluster, leader, "/readyz", 200)
+
+
+@pytest.mark.nightly
+def test_slowest_supported_disks_elect_a_leader_and_keep_it_while_the_log_shrinks(
+    cluster: Cluster,
+) -> None:
+    """Shrinking log.db takes six syncs in one turn, which together last longer than a stall."""
+    cluster.options.append("--log-keep-bytes=16MiB")
+    old_leader = cluster.serve().leader()
+    with cluster.client(timeout=120) as kv:
+        for _ in range(16):
+            kv.put(b"large", bytes(MIB))
+        set_sync_delay(cluster, 600)
+        kv.put(b"k", b"the first slow sync")
+        cluster.kill(old_leader)
+        kv.put(b"k", b"after the election")
+        leader = kv.members().leader
+        assert cluster.log_messages(leader, "disk_slow")
+        with kv.pipeline() as pipeline:
+            for _ in range(8):
+                pipeline.put(b"large", bytes(MIB))
+        for _ in range(6):
+            kv.put(b"k", b"v")
+        assert not cluster.log_messages(leader, "stalled")

@@ -717,8 +717,8 @@ class AwaitApplied(LocalMessage, frozen=True):
 class AppliedUpTo(LocalMessage, frozen=True):
     """The index of the last applied entry.
 
-    The gateway gets it in response to `AwaitApplied`. The log actor gets it periodically, and then
-    measures the disk space that those entries have left.
+    The gateway gets it in response to `AwaitApplied`. Consensus gets it periodically, and so knows
+    how far this node lags. So does the log actor, which then measures the disk space that is left.
     """
 
     index: int
@@ -868,6 +868,7 @@ Reason = Literal[
     "disk_low",  # the data directory's file system is nearly full, or full
     "disk_ok",  # there is enough free disk space again
     "disk_replaced",  # a member restarted with an empty or different data directory
+    "disk_slow",  # this node's disk has delayed an election
     "disk_stalled",  # this node gave up leadership, because one of its components is stalled
     "election",  # this node starts an election; the message gives the cause
     "etcd",  # an event at the etcd port, such as its start, its exit or a security warning

@@ -18,9 +18,9 @@ from typing import NamedTuple, NoReturn, TypeVar
 
 from dkv._errors import Code, ExitCode, FatalError
 from dkv._ids import UNKNOWN
-from dkv._limits import NEVER_US
+from dkv._limits import MS, NEVER_US
 from dkv_actors.core.counters import Counters, Histogram
-from dkv_actors.core.messages.address import GATEWAY, LOG, Destination, Instant, Outbox, Peer
+from dkv_actors.core.messages.address import GATEWAY, LOG, Destination, Instant, Local, Outbox, Peer
 from dkv_actors.core.messages.entries import CONFIGURATION_KINDS, Entry, LogPosition
 from dkv_actors.core.messages.messages import (
     AdvanceBase,
@@ -31,6 +31,7 @@ from dkv_actors.core.messages.messages import (
     EntryTimes,
     Installed,
     LeaderAlive,
+    LogLine,
     Message,
     Refused,
     RequestVote,
@@ -53,6 +54,7 @@ from dkv_actors.core.raft.settings import RaftSettings
 from dkv_actors.core.raft.state_machine_tracker import StateMachineTracker
 
 NO_VOTE = 0
+_SLOW_VOTE_US = 250 * MS  # A write of the term and vote is logged if it takes longer.
 
 _RoleT = TypeVar("_RoleT", bound=Role)
 
@@ -289,7 +291,7 @@ class Raft:
             commit_index: The leader's commit index.
             silence_ms: How long ago the leader last heard from this node.
         """
-        lag = max(commit_index - self.state_machine.dispatched_index, 0)
+        lag = max(commit_index - self.state_machine.applied_index, 0)
         self.send(GATEWAY, LeaderAlive(commit_index, lag, silence_ms, bool(self.stalled_component)))
 
     def schedule_exit(self) -> None:
@@ -321,7 +323,15 @@ class Raft:
         """Become a pre-candidate, which changes neither the term nor the vote."""
         assert not isinstance(self.role, Leader)
         self.counters.add("pre_votes")
-        return self._enter_role(PreCandidate(self.now.us + self._random_election_timeout()))
+        deadline_us = self.now.us + self._random_election_timeout()
+        return self._enter_role(PreCandidate(deadline_us, self.candidacy))
+
+    @property
+    def candidacy(self) -> Candidate | None:
+        """This node's campaign for the current term, as long as it can win."""
+        if isinstance(self.role, PreCandidate):
+            return self.role.candidacy
+        return self.role if isinstance(self.role, Candidate) else None
 
     def become_candidate(self, *, is_transfer: bool) -> Candidate:
         """Start a new term and vote for this node. The caller must persist both."""
@@ -341,7 +351,7 @@ class Raft:
 
     def become_leader(self) -> Leader:
         """Become the leader of the current term."""
-        assert isinstance(self.role, Candidate)
+        assert self.candidacy is not None
         assert self.voted_for == self.disk_id
         self.counters.add("elections_won")
         leader = Leader(
@@ -376,6 +386,10 @@ class Raft:
         assert isinstance(self.role, Follower)
         assert self.voted_for in (NO_VOTE, candidate.disk_id)
         self.voted_for = candidate.disk_id
+        self.restart_election_timer()
+
+    def restart_election_timer(self) -> None:
+        """Let a node that is not the leader wait for another random election timeout."""
         self.role.reschedule_election(self.now.us + self._random_election_timeout())
 
     def _random_election_timeout(self) -> int:
@@ -511,10 +525,22 @@ class Raft:
     def complete_writes(self, sequence: int) -> None:
         """Advance `persisted_index`, because the writes through `sequence` are on disk."""
         for write in self.log_writer.complete(sequence):
+            if write.has_new_vote and self.role.leader is None:
+                self._log_slow_vote(self.now.us - write.started_us)
             times = EntryTimes(received_us=write.started_us, persisted_us=self.now.us)
             for index in range(self.persisted_index + 1, write.last_index + 1):
                 self.persisted_index = index
                 self.state_machine.record_entry_times(index, times)
+
+    def _log_slow_vote(self, duration_us: int) -> None:
+        if duration_us > _SLOW_VOTE_US:
+            message = (
+                f"this node's disk took {duration_us // MS} ms to store the term and vote, which "
+                "delays the election; check for heavy I/O load or a failing disk"
+            )
+            self.send(
+                Local.EVENT_LOOP, LogLine(severity="warning", reason="disk_slow", message=message)
+            )
 
     # -- Committing ------------------------------------------------------------------------------
     def commit_to(self, index: int) -> None:

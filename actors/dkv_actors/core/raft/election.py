@@ -6,6 +6,11 @@ A pre-candidate asks whether it would win before it increments its term, so that
 does not disrupt the cluster when it returns. If the leader is known to have exited, its followers
 skip the election timeout; see `dkv_actors.core.raft.failover`.
 
+A vote must be on disk before it is sent, so on slow disks an election outlasts any fixed timeout.
+Two rules let it finish regardless. A node that is still writing a term or vote neither campaigns
+nor grants a pre-vote, so no new term begins while the deciding votes are being written. And a
+candidate that has timed out still counts the votes of its term.
+
 Voters and candidates are identified by disk id. A wiped node has forgotten its vote, but it also
 has a new disk id, so it cannot vote twice as the same member. A cluster's first election collects
 these ids, and must be unanimous; see `dkv_actors.core.raft.bootstrap`.
@@ -44,10 +49,13 @@ def start_failover(raft: Raft, leader: Peer) -> None:
 
 def pre_campaign(raft: Raft) -> None:
     """Ask the voters whether they would elect this node. Called on an election timeout."""
-    if not _may_campaign(raft):
+    role = raft.role
+    if raft.log_writer.is_writing_vote and role.leader is None:
+        raft.restart_election_timer()
+        return
+    if raft.log_writer.is_writing_vote or not _may_campaign(raft):
         raft.become_follower(raft.term)
         return
-    role = raft.role
     if isinstance(role, Follower) and role.leader is not None:
         silence_ms = (raft.now.us - role.last_contact_us) // MS
         _log_election(raft, f"leader {role.leader.name} has been silent for {silence_ms} ms")
@@ -103,9 +111,10 @@ def handle_pre_vote_response(
         campaign(raft)
 
 
-def handle_vote_response(raft: Raft, candidate: Candidate, sender: Peer, msg: VoteResponse) -> None:
+def handle_vote_response(raft: Raft, _role: Role, sender: Peer, msg: VoteResponse) -> None:
     """Count a vote, and become the leader once there are enough."""
-    if not candidate.record_vote(raft.config, sender, granted=msg.granted):
+    candidate = raft.candidacy
+    if candidate is None or not candidate.record_vote(raft.config, sender, granted=msg.granted):
         return
     leader = raft.become_leader()
     # A new leader learns what is committed only by committing an entry of its own term (§6.4).
@@ -156,7 +165,8 @@ def _other_voters(raft: Raft) -> list[Peer]:
 def handle_pre_vote(raft: Raft, role: Role, sender: Peer, msg: PreVote) -> None:
     """Respond whether this node would vote for the sender, without changing its term or vote."""
     has_leader = isinstance(role, Leader) or has_active_leader(raft)
-    can_vote = msg.term > raft.term and not has_leader and _may_vote(raft)
+    is_free = not has_leader and not raft.log_writer.is_writing_vote
+    can_vote = msg.term > raft.term and is_free and _may_vote(raft)
     granted = can_vote and _is_log_up_to_date(raft, sender, msg)
 
     # The sender may lack the last leader's newest entries, and so may be unable to win. If this
@@ -180,8 +190,8 @@ def handle_pre_vote(raft: Raft, role: Role, sender: Peer, msg: PreVote) -> None:
 
 def handle_request_vote(raft: Raft, role: Role, sender: Peer, msg: RequestVote) -> None:
     """Vote for at most one candidate per term, and persist the vote before sending it."""
-    # A pre-candidate has not voted for itself, so it can respond as a follower.
-    if isinstance(role, PreCandidate):
+    # A pre-candidate that has not voted for itself can respond as a follower.
+    if isinstance(role, PreCandidate) and role.candidacy is None:
         raft.become_follower(raft.term)
     can_vote = (
         isinstance(raft.role, Follower)

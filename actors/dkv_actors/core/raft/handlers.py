@@ -12,6 +12,7 @@ from dkv_actors.core.messages.messages import (
     AppendAccepted,
     AppendEntries,
     AppendRejected,
+    AppliedUpTo,
     BaseAdvanced,
     Chunk,
     ChunkRead,
@@ -50,7 +51,7 @@ from dkv_actors.core.raft import (
     snapshots,
 )
 from dkv_actors.core.raft.core import Raft
-from dkv_actors.core.raft.roles import Candidate, Follower, Leader, PreCandidate, Role
+from dkv_actors.core.raft.roles import Campaign, Candidate, Follower, Leader, PreCandidate, Role
 
 # A handler's arguments are the Raft state, the current role, the sender and the message.
 Handler = Callable[[Raft, Any, Peer, Any], None]
@@ -87,6 +88,7 @@ _FAST_PATH_TYPES = frozenset(
         AppendAccepted,
         Persisted,
         DiskSpaceChanged,
+        AppliedUpTo,
         Commit,
         Expedite,
         ReadIndex,
@@ -233,6 +235,11 @@ def _handle_health_report(
     raft.observe_local_health(msg)
 
 
+def _handle_applied(raft: Raft, _role: Role, _sender: Peer, msg: AppliedUpTo) -> None:
+    """Record how far the state machine has come."""
+    raft.state_machine.record_applied(msg.index)
+
+
 def _handle_durable(raft: Raft, _role: Role, _sender: Peer, msg: Durable) -> None:
     """Record how far the state machine's database is on disk."""
     raft.state_machine.record_durable(msg.index)
@@ -258,7 +265,7 @@ _ROUTES: dict[type[Message], _Route] = {
     PreVote: _Route(Role, election.handle_pre_vote),
     PreVoteResponse: _Route(PreCandidate, election.handle_pre_vote_response),
     RequestVote: _Route(Role, election.handle_request_vote),
-    VoteResponse: _Route(Candidate, election.handle_vote_response),
+    VoteResponse: _Route(Campaign, election.handle_vote_response),
     TimeoutNow: _Route(Follower, election.handle_timeout_now),
     # Replication
     AppendEntries: _Route(Follower, follower.handle_append_entries, step_down_and_handle),
@@ -288,6 +295,7 @@ _ROUTES: dict[type[Message], _Route] = {
     BaseAdvanced: _Route(Role, _handle_base_advanced),
     DiskSpaceChanged: _Route(Role, _handle_health_report),
     StallChanged: _Route(Role, _handle_health_report),
+    AppliedUpTo: _Route(Role, _handle_applied),
     Durable: _Route(Role, _handle_durable),
     Expedite: _Route(Leader, replication.handle_expedite),
 }

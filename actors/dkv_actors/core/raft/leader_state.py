@@ -128,8 +128,9 @@ class LeadershipTransfer:
         self.timeout_now_sent = False
         self.deadline_us = deadline_us
 
-    def await_election(self) -> None:
+    def await_election(self, deadline_us: int) -> None:
         """Record that the target has caught up and was sent TimeoutNow."""
+        self.deadline_us = deadline_us
         self.timeout_now_sent = True
 
     def abort(self) -> None:

@@ -39,11 +39,13 @@ class UnconfirmedWrite(Struct):
         sequence: The sequence number of the write.
         last_index: The log is durable through this index once the write completes.
         started_us: When the write was requested.
+        has_new_vote: Whether the write changes the term or the vote.
     """
 
     sequence: int
     last_index: int
     started_us: int
+    has_new_vote: bool
 
 
 class LogWriter:
@@ -92,10 +94,11 @@ class LogWriter:
     ) -> WriteRequest:
         """Create the next write request, with all unwritten entries; see `Raft.persist`."""
         self.sequence += 1
+        has_new_vote = term != self.term or voted_for != self.voted_for
         self.term = term
         self.voted_for = voted_for
         self.commit_index = commit_index
-        self._pending.append(UnconfirmedWrite(self.sequence, last_index, now_us))
+        self._pending.append(UnconfirmedWrite(self.sequence, last_index, now_us, has_new_vote))
         persist = Persist(
             sequence=self.sequence,
             truncate_from=truncate_from,
@@ -126,6 +129,7 @@ class LogWriter:
         for write in self._pending:
             write.last_index = min(write.last_index, index)
 
-    def oldest_write_age_us(self, now_us: int) -> int:
-        """Return how long the oldest pending write has been waiting, or 0 if there is none."""
-        return now_us - self._pending[0].started_us if self._pending else 0
+    @property
+    def is_writing_vote(self) -> bool:
+        """Whether a new term or vote is on its way to the disk."""
+        return any(write.has_new_vote for write in self._pending)

@@ -7,12 +7,19 @@ from dkv_actors.core.health import REPLICATION, MemberHealth
 from dkv_actors.core.raft.core import Raft
 from dkv_actors.core.raft.progress import Progress
 from dkv_actors.core.raft.roles import Leader
+from dkv_actors.core.timing import STALL_US
 
 
 def is_alive(raft: Raft, progress: Progress) -> bool:
     """Return whether a member responds to heartbeats. It does so even with a hung or full disk."""
     # Use the same timeout after which a leader that hears from no quorum steps down.
     return raft.now.us - progress.last_contact_us < raft.timing.step_down_us
+
+
+def replication_timeout_us(raft: Raft) -> int:
+    """Return how long a working member may take to acknowledge an entry."""
+    # On a slow link, the largest entry alone may take an election timeout.
+    return max(STALL_US, raft.timing.election_us_max)
 
 
 def get_health(raft: Raft, leader: Leader, name: str) -> MemberHealth:
@@ -22,9 +29,7 @@ def get_health(raft: Raft, leader: Leader, name: str) -> MemberHealth:
     progress = leader.progress.get(name)
     if progress is None:  # The member was added, but has not joined yet.
         return MemberHealth(alive=False)
-    # On a slow link, the largest entry alone may take an election timeout.
-    patience_us = max(raft.timing.stall_us, raft.timing.election_us_max)
-    is_stuck = 0 < progress.behind_since_us < raft.now.us - patience_us
+    is_stuck = 0 < progress.behind_since_us < raft.now.us - replication_timeout_us(raft)
     return MemberHealth(
         alive=is_alive(raft, progress),
         stalled=progress.status.stalled_component or (REPLICATION if is_stuck else ""),

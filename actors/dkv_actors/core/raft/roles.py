@@ -118,10 +118,6 @@ class Campaign(Role):
         return len(self.votes) >= config.votes_needed
 
 
-class PreCandidate(Campaign):
-    """Collects pre-votes. It has not voted for itself, so it may still vote for another node."""
-
-
 class Candidate(Campaign):
     """Collects votes. Its own vote counts only once that vote is on disk.
 
@@ -138,6 +134,19 @@ class Candidate(Campaign):
     def schedule_resend(self, at_us: int) -> None:
         """Schedule the next repetition of the vote request."""
         self.resend_at_us = at_us
+
+
+class PreCandidate(Campaign):
+    """Collects pre-votes. It has not voted for itself in the next term, so it may yet give way.
+
+    Attributes:
+        candidacy: This node's campaign in the current term, if that has timed out. Its votes may
+            only be late, and still count.
+    """
+
+    def __init__(self, deadline: int, candidacy: Candidate | None) -> None:
+        super().__init__(deadline)
+        self.candidacy = candidacy
 
 
 class _SentHeartbeat(NamedTuple):

@@ -25,12 +25,14 @@ class StateMachineTracker:
 
     Attributes:
         dispatched_index: The last entry that was sent to the state machine.
+        applied_index: The last entry that the state machine has reported as applied.
         durable_index: The last entry whose effects the state machine has written to disk.
         skipped_index: The last entry that the state machine had at startup or from a snapshot.
     """
 
     def __init__(self, applied_index: int) -> None:
         self.dispatched_index = applied_index
+        self.applied_index = applied_index
         self.durable_index = applied_index
         self.skipped_index = applied_index
         self._entry_times: dict[int, EntryTimes] = {}
@@ -38,6 +40,10 @@ class StateMachineTracker:
         self._fetch_index = 0
         # The members for which the state machine is keeping a snapshot.
         self._snapshot_receivers: set[str] = set()
+
+    def record_applied(self, index: int) -> None:
+        """Record that reads and watches see the entries through `index`."""
+        self.applied_index = index
 
     def record_durable(self, index: int) -> None:
         """Record that the effects of the entries through `index` are on disk."""

@@ -1,15 +1,16 @@
 """Leadership transfer (thesis §3.10).
 
 The leader stops accepting proposals, waits until the target has the whole log, and sends it
-TimeoutNow, which makes the target start an election at once. The leader aborts a transfer that
-takes longer than an election timeout.
+TimeoutNow, which makes the target start an election at once. The leader aborts the transfer if the
+target is silent for an election timeout, or does not start its election within one. Unlike in the
+thesis, a target that responds may take longer to catch up, because its disk may just be slow.
 
 The caller decides when to transfer. Raft does so by itself only after the leader's removal.
 """
 
 from dkv_actors.core.messages.messages import Commit, TimeoutNow
 from dkv_actors.core.raft.core import Raft
-from dkv_actors.core.raft.member_health import get_health
+from dkv_actors.core.raft.member_health import get_health, replication_timeout_us
 from dkv_actors.core.raft.progress import Progress
 from dkv_actors.core.raft.roles import Leader
 
@@ -21,7 +22,7 @@ def start(raft: Raft, leader: Leader, target: str) -> None:
     assert any(voter.name == target for voter in leader.voters), target
     raft.counters.add("transfers_started")
     raft.request_maintenance()
-    leader.transfer.start(target, raft.now.us + raft.timing.election_us_min)
+    leader.transfer.start(target, raft.now.us + replication_timeout_us(raft))
 
 
 def advance(raft: Raft, leader: Leader) -> None:
@@ -31,12 +32,12 @@ def advance(raft: Raft, leader: Leader) -> None:
     """
     transfer = leader.transfer
     progress = leader.progress.get(transfer.target)
-    if progress is None or raft.now.us >= transfer.deadline_us:
+    if progress is None or _is_silent(raft, progress) or raft.now.us >= transfer.deadline_us:
         raft.counters.add("transfers_aborted")
         transfer.abort()
     elif not transfer.timeout_now_sent and progress.match_index == raft.log.last.index:
         raft.send(raft.peer(transfer.target), TimeoutNow(raft.term))
-        transfer.await_election()
+        transfer.await_election(raft.now.us + raft.timing.election_us_min)
 
 
 def is_in_progress(raft: Raft) -> bool:
@@ -47,11 +48,10 @@ def is_in_progress(raft: Raft) -> bool:
 # -- Choosing a target ---------------------------------------------------------------------------
 def eligible_targets(raft: Raft, leader: Leader) -> list[str]:
     """Return the names of the other voters that are up and replicating, best target first."""
-    cutoff_us = raft.now.us - raft.timing.election_us_min
     voters = [
         voter
         for voter in leader.voters
-        if voter.name != raft.name and not voter.probing and voter.last_contact_us > cutoff_us
+        if voter.name != raft.name and not voter.probing and not _is_silent(raft, voter)
     ]
     voters.sort(
         key=lambda voter: (
@@ -81,6 +81,10 @@ def healthy_targets(raft: Raft, leader: Leader) -> list[str]:
     """Return the `eligible_targets` that have no `target_problem`, best target first."""
     targets = eligible_targets(raft, leader)
     return [name for name in targets if not target_problem(raft, leader, name)]
+
+
+def _is_silent(raft: Raft, progress: Progress) -> bool:
+    return raft.now.us - progress.last_contact_us >= raft.timing.election_us_min
 
 
 def _has_missed_heartbeat(raft: Raft, progress: Progress) -> bool:

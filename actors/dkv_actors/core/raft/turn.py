@@ -11,9 +11,7 @@ It has two halves, `run_timers` and `run_maintenance`. Between them, the caller 
 or start a transfer, and knows that a leader has just checked its quorum.
 """
 
-from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.entries import WINDOW_BYTES
-from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.core.raft import (
     bootstrap,
     election,
@@ -105,7 +103,8 @@ def _is_steady_state(raft: Raft) -> bool:
 def _run_leader_timers(raft: Raft, leader: Leader) -> None:
     for progress in leader.followers:
         replication.refresh_peer(raft, leader, progress)
-    if _must_step_down(raft, leader):
+    if leader.has_lost_quorum(raft.now.us):
+        raft.counters.add("step_downs_quorum_lost")
         raft.become_follower(raft.term)
     elif raft.now.us >= leader.deadline:
         replication.broadcast_heartbeat(raft, leader)
@@ -133,21 +132,3 @@ def _is_no_longer_voter(raft: Raft) -> bool:
         and not committed_config.is_voter(raft.name, raft.disk_id)
         and not raft.config.is_voter(raft.name, raft.disk_id)
     )
-
-
-def _must_step_down(raft: Raft, leader: Leader) -> bool:
-    """Return whether the leader has lost its quorum or has a stalled disk, and record which."""
-    if leader.has_lost_quorum(raft.now.us):
-        raft.counters.add("step_downs_quorum_lost")
-        return True
-    if raft.log_writer.oldest_write_age_us(raft.now.us) > raft.timing.stall_us:
-        raft.counters.add("step_downs_disk_stalled")
-        message = (
-            "stepping down as leader because a disk write has stalled; check for heavy I/O load "
-            "or a failing disk"
-        )
-        raft.send(
-            Local.EVENT_LOOP, LogLine(severity="warning", reason="disk_stalled", message=message)
-        )
-        return True
-    return False

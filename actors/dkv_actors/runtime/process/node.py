@@ -245,12 +245,18 @@ class Node:
     def _register_with_watchdog(self) -> None:
         """Register everything that can hang with the watchdog."""
         watch = self._network.loop.watchdog.watch
-        watch(health.LOG, self._actors.log_busy_since_us)
+        watch(health.LOG, self._log_busy_since_us)
         watch(health.STATE, lambda: self._directory.state.busy_since_us)
         watch(health.SNAPSHOT, self._directory.snapshot_busy_since_us)
         watch(health.LOG_OUTPUT, lambda: self._log_handler.busy_since_us)
         watch(health.MAIN_THREAD, lambda: self._busy_since_us)
         watch(health.ETCD_PORT, lambda: self._child.heartbeat_due_us if self._child else 0)
+
+    def _log_busy_since_us(self) -> int:
+        """Return when the log's current step began, or 0. A turn may consist of several steps."""
+        turn_started_us = self._actors.log_busy_since_us()
+        log = self._directory.log
+        return max(turn_started_us, log.step_started_us) if turn_started_us and log else 0
 
     def _check_health(self) -> list[str]:
         """Return the names of the components that the watchdog considers hung. Thread-safe.

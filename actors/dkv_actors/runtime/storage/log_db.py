@@ -57,6 +57,8 @@ class SqliteLogStore:
     Attributes:
         is_new: Whether the file had no tables when it was opened.
         syncs: The durations of commits.
+        step_started_us: The monotonic time at which the latest checkpoint or vacuum began. Each
+            syncs twice, so the watchdog times them separately from the commit that they follow.
 
     Raises:
         FatalError: The file cannot be opened.
@@ -75,6 +77,7 @@ class SqliteLogStore:
         self._rewritten_pages = 0
         self._preallocated_pages = 0
         self.syncs = Histogram()
+        self.step_started_us = 0
         self._last_sync_us = 0  # The duration of the last sync.
         self._last_sync_end_ns = 0
 
@@ -203,6 +206,7 @@ class SqliteLogStore:
         """Checkpoint the WAL if it is large. The threshold is lower when the node is idle."""
         max_pages = CHECKPOINT_PAGES // 4 if idle else CHECKPOINT_PAGES
         if self._dirty_pages > max_pages and self._db.can_checkpoint():
+            self._begin_step()
             self._db.checkpoint()
             self._dirty_pages = 0
         new_pages = self._db.growth_bytes(self._db.pages()) // PAGE_BYTES
@@ -217,12 +221,18 @@ class SqliteLogStore:
         if self._db.free_pages() <= 2 * VACUUM_PAGES or not self._db.can_checkpoint():
             return False
         self._db.check_lengths()
+        self._begin_step()
         self._db.checkpoint()
+        self._begin_step()
         self._db.vacuum(VACUUM_PAGES, max_wal_bytes=self._preallocated_pages * PAGE_BYTES)
+        self._begin_step()
         self._db.checkpoint()  # The file only shrinks at a checkpoint.
         self._dirty_pages = 0
         self._rewritten_pages = 0
         return True
+
+    def _begin_step(self) -> None:
+        self.step_started_us = time.monotonic_ns() // 1_000
 
     @property
     def pending_bytes(self) -> int:

@@ -166,6 +166,49 @@ def test_pre_vote_changes_no_term() -> None:
     assert (harness.raft.term, harness.raft.voted_for, persist_requests(outbox)) == (1, 0, [])
 
 
+def test_node_that_is_writing_its_vote_starts_and_supports_no_election() -> None:
+    harness = RaftHarness(1)
+    harness.receive(N2, RequestVote(term=2, last_index=2, last_term=1))
+    pre_vote = PreVote(term=3, last_index=2, last_term=1)
+    harness.wait(5_000 * MS)
+    assert isinstance(harness.raft.role, Follower)
+    assert not sent_to(N3, harness.receive(N3, pre_vote))[0].granted
+    harness.persist()
+    assert sent_to(N3, harness.receive(N3, pre_vote))[0].granted
+
+
+def test_candidate_wins_with_vote_that_arrives_after_its_timeout() -> None:
+    harness = RaftHarness(1)
+    harness.wait(2_000 * MS)
+    harness.receive(N2, PreVoteResponse(term=1, requested_term=2, granted=True))
+    harness.wait(2_000 * MS)
+    harness.persist()
+    harness.receive(N1, VoteResponse(term=2, granted=True))
+    for _ in range(2):
+        harness.wait(2_000 * MS)
+        assert isinstance(harness.raft.role, PreCandidate)
+    harness.receive(N3, RequestVote(term=2, last_index=2, last_term=1))
+    harness.receive(N2, VoteResponse(term=2, granted=True))
+    assert (type(harness.raft.role), harness.raft.term) == (Leader, 2)
+
+
+@pytest.mark.parametrize(
+    ("duration_ms", "has_leader", "is_logged"),
+    [(600, False, True), (20, False, False), (600, True, False)],
+)
+def test_vote_that_delays_an_election_is_logged(
+    duration_ms: int, has_leader: bool, is_logged: bool
+) -> None:
+    harness = RaftHarness(1)
+    harness.receive(N2, RequestVote(term=2, last_index=2, last_term=1))
+    harness.wait(duration_ms * MS)
+    if has_leader:
+        harness.receive(N2, harness.heartbeat())
+    lines = sent_to(Local.EVENT_LOOP, harness.persist())
+    assert [line.reason for line in lines] == ["disk_slow"] * is_logged
+    assert all("disk took 600 ms" in line.message for line in lines)
+
+
 def test_vote_from_unknown_disk_id_does_not_count() -> None:
     harness = RaftHarness(1)
     harness.wait(2_000 * MS)
@@ -497,16 +540,6 @@ def test_leader_without_quorum_steps_down_and_rejects_pending_reads() -> None:
     outbox = harness.wait(1_001 * MS)
     assert isinstance(harness.raft.role, Follower)
     assert Refused(batch=7, code=Code.NOT_LEADER) in sent_to(Local.GATEWAY, outbox)
-
-
-def test_leader_with_stalled_disk_steps_down() -> None:
-    harness = RaftHarness(1)
-    harness.become_leader()
-    for _ in range(4):
-        harness.wait(900 * MS)
-        heartbeat_round = harness.raft.role.round if isinstance(harness.raft.role, Leader) else 0
-        harness.receive(N2, HeartbeatResponse(term=2, round=heartbeat_round, disk_pressure=0))
-    assert isinstance(harness.raft.role, Follower)
 
 
 def test_proposal_is_rejected_without_leader() -> None:

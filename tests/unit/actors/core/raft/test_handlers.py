@@ -9,6 +9,7 @@ from dkv_actors.consensus.consensus import NON_RAFT_MESSAGES
 from dkv_actors.core.messages import messages
 from dkv_actors.core.messages.messages import (
     PEER_MESSAGE_TYPES,
+    AppliedUpTo,
     BaseAdvanced,
     ChunkRead,
     ClusterMismatched,
@@ -37,6 +38,7 @@ LOCAL_RAFT_MESSAGES = {
     BaseAdvanced,
     DiskSpaceChanged,
     StallChanged,
+    AppliedUpTo,
     Durable,
     Expedite,
     ChunkRead,
@@ -77,7 +79,6 @@ OTHER_MESSAGE_NAMES = {
     "StateCommitted",
     "ClusterIdAssigned",
     "AwaitApplied",
-    "AppliedUpTo",
     "TailQuery",
     "TailResponse",
     "Backpressure",
