@@ -22,15 +22,16 @@ build_fallback_image() {
     fi
     log "Cannot pull $1; building $fallback_image from Debian packages, which takes a few minutes..."
     rootfs=$(mktemp -d)
-    trap 'rm -rf "$rootfs"' EXIT
+    output=$(mktemp)
+    trap 'rm -rf "$rootfs" "$output"' EXIT
     debootstrap --variant=minbase --include=python3,python3-venv,ca-certificates bookworm \
-        "$rootfs" http://deb.debian.org/debian >"$rootfs.log" 2>&1 ||
-        { tail -5 "$rootfs.log" >&2; exit 1; }
+        "$rootfs" http://deb.debian.org/debian >"$output" 2>&1 ||
+        { tail -5 "$output" >&2; exit 1; }
     # Packages may come through a TLS proxy with a private CA, so copy this machine's CA bundle.
     cp /etc/ssl/certs/ca-certificates.crt "$rootfs/etc/ssl/certs/"
     printf '[global]\ncert = /etc/ssl/certs/ca-certificates.crt\n' >"$rootfs/etc/pip.conf"
     rm -rf "$rootfs/var/cache/apt" "$rootfs/var/lib/apt/lists" "$rootfs/usr/share/doc" \
-        "$rootfs/usr/share/locale" "$rootfs/usr/share/man" "$rootfs.log"
+        "$rootfs/usr/share/locale" "$rootfs/usr/share/man"
     tar -C "$rootfs" -c . | docker import --message "Debian bookworm" - "$fallback_image" >/dev/null
 }
 

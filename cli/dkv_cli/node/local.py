@@ -137,7 +137,7 @@ def local(
         info=click.echo, warn=partial(click.echo, err=True), get_passphrase=prompt_passphrase
     )
     cluster = LocalCluster(
-        directory.resolve(),
+        directory,
         peer_port=peer_port,
         client_port=client_port,
         etcd_port=etcd_port,

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from dkv._errors import FatalError, Misconfigured
-from dkv._host.output_files import is_stdout
+from dkv._host.output_files import check_output, is_stdout
 from dkv_cli.entry_point import PosixCommand
 from dkv_cli.node.quota_option import quota_option
 from dkv_cli.node.reset_options import pop_reset_options, reset_options
@@ -108,6 +108,8 @@ def recover(
 
 def _check_outputs(file: Path | None, new_directory: Path | None) -> None:
     """Raise `Misconfigured` if the output file or data directory already exists."""
+    if file is not None:
+        check_output(file)
     for path in (file, new_directory):
         if path is not None and path.is_file():
             raise Misconfigured(

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dkv._errors import Misconfigured
-from dkv._host.output_files import is_stream
+from dkv._host.output_files import check_output, is_stream
 from dkv._security.certificate import CLIENT_ROLES
 from dkv._security.errors import CertificateError
 from dkv._security.files import file_stem, read_file
@@ -75,6 +75,7 @@ def rebuild_bundles(directory: CertificateDirectory) -> Iterator[str]:
 
 def _load_existing_bundle(path: Path, name: str, trust: Trust) -> Bundle | None:
     """Load the bundle to be replaced. Any other file is an error, because it might be a key."""
+    check_output(path)
     if is_stream(path) or not path.is_file():
         return None
     hint = "choose another file name, or move the existing file"

@@ -14,6 +14,7 @@ from dkv._host.output_files import (
     remove_abandoned_temp_files,
     write_atomically,
 )
+from dkv._host.shared_directories import DirectoryEntry, find_entry
 from dkv_services.backup.object_store import (
     ObjectNotFoundError,
     StorageDeniedError,
@@ -82,8 +83,10 @@ class DirectoryStore:
         path = self._root / name
         with ExitStack() as pending_file:
             with _storage_errors("write", path):
-                self._prepare(path.parent)
-                file = pending_file.enter_context(write_atomically(str(path), replace=True))
+                create_private_directory(path.parent)
+                entry = pending_file.enter_context(find_entry(path))
+                self._clean(path.parent, entry)
+                file = pending_file.enter_context(write_atomically(entry, replace=True))
 
             def write_chunk(data: bytes, is_last: bool) -> None:
                 with _storage_errors("write", path):
@@ -98,14 +101,17 @@ class DirectoryStore:
         """Delete files. Directories remain, because another process may be about to use them."""
         for name in names:
             path = self._root / name
-            with _storage_errors("delete", path):
-                path.unlink(missing_ok=True)
+            with (
+                _storage_errors("delete", path),
+                suppress(FileNotFoundError),
+                find_entry(path) as entry,
+            ):
+                os.unlink(entry.name, dir_fd=entry.dir_fd)
 
-    def _prepare(self, directory: Path) -> None:
-        create_private_directory(directory)
+    def _clean(self, directory: Path, entry: DirectoryEntry) -> None:
         # Scanning for every write would be slow. Once is enough, as a killed writer is restarted.
         if directory not in self._directories_to_skip:
-            remove_abandoned_temp_files(str(directory), lambda _name: True)
+            remove_abandoned_temp_files(entry.directory, lambda _name: True, entry.dir_fd)
             self._directories_to_skip.add(directory)
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from dkv._errors import DkvError, ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
+from dkv._host.output_files import prepare_directory
 from dkv._host.parent_death import ParentWatchdog
 from dkv._host.tcp_port import listen
 from dkv._ids import Address, ClusterSeed
@@ -54,7 +55,6 @@ def _lock_directory(directory: Path) -> None:
 
     Otherwise a second `dkv local` would connect to the first one's nodes and report success.
     """
-    directory.mkdir(parents=True, exist_ok=True)
     lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         lock_file(lock)
@@ -125,7 +125,7 @@ class LocalCluster:
         agent_command: The command that starts the backup agent (see `LocalAgent`), if any.
 
     Raises:
-        FatalError: The directory is in use or has an older format, or a port is unavailable.
+        FatalError: The directory is unwritable, in use or of an older format, or a port is taken.
         CertificateError: The certificates cannot be created.
     """
 
@@ -141,6 +141,12 @@ class LocalCluster:
         console: Console,
         agent_command: Sequence[str] = (),
     ) -> None:
+        try:
+            prepare_directory(directory)
+        except OSError as error:
+            message = f"cannot write to {directory}: {error.strerror}"
+            raise FatalError(ExitCode.DISK_UNWRITABLE, message) from error
+        directory = directory.resolve()
         if any(has_older_format(directory / name) for name in _NODE_NAMES):
             raise older_format_error(directory, "dkv local --restore backup.dkv")
         _lock_directory(directory)

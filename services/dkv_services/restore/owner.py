@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from dkv._errors import Misconfigured
+from dkv._host.shared_directories import PlantedError, check_directory
 from dkv._host.users import ROOT, Account, acting_as, find_account, find_owner, is_root
 
 
@@ -20,19 +21,37 @@ def as_node_user(directory: Path, key_file: Path | None) -> Iterator[None]:
         key_file: The node's private key, if it has one. Its owner shows who runs the node.
 
     Raises:
-        Misconfigured: The node's user would not own the data, or cannot do the work.
+        Misconfigured: The node's user would not own the data or cannot do the work, or another
+            user may have planted the directory.
     """
     if not is_root():
         yield
         return
     owner = find_owner(directory)
-    if key_file and key_file.exists():
+    key_file = key_file if key_file and key_file.exists() else None
+    _check_not_planted(directory, owner, key_file)
+    if key_file:
         _check_key_owner(directory, owner, key_file)
     existing = next(path for path in (directory, *directory.parents) if os.path.lexists(path))
     with acting_as(owner):
         if owner != ROOT:
             _check_access(directory, owner, existing)
         yield
+
+
+def _check_not_planted(directory: Path, owner: Account, key_file: Path | None) -> None:
+    """Otherwise, whoever first takes the directory's name in /tmp would be given the data."""
+    try:
+        owners = check_directory(directory, [key_file.stat().st_uid] if key_file else [])
+    except PlantedError as error:
+        raise Misconfigured(f"cannot restore into {directory}: {error.strerror}") from error
+    except OSError:  # Opening the directory reports this later.
+        return
+    if owner != ROOT and owner.uid not in owners:
+        raise Misconfigured(
+            f"cannot restore into {directory}: its owner has just changed; choose a directory that "
+            "only you can write to"
+        )
 
 
 def _check_key_owner(directory: Path, owner: Account, key_file: Path) -> None:

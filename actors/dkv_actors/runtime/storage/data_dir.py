@@ -25,6 +25,7 @@ from typing import NamedTuple
 from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
 from dkv._host.files import sync_directory
+from dkv._host.output_files import prepare_directory
 from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.runtime.storage.disk_space import FileDiskSpace, has_free_space
 from dkv_actors.runtime.storage.errors import older_format_error
@@ -155,9 +156,7 @@ class DataDirectory:
         self._deleting_since_us = 0
         self.log: SqliteLogStore | None = None
         try:
-            if not directory.exists():
-                directory.mkdir(mode=0o700, parents=True)
-                sync_directory(directory.parent)
+            prepare_directory(directory, 0o700)
             self._lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             self._acquire_lock()
             # The pid only improves an error message. On a full disk, the node must get far enough

@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 from dkv._host.clock import now_ms
-from dkv._host.output_files import is_stdout
+from dkv._host.output_files import check_output, is_stdout
 from dkv._security.certificate import CLIENT_ROLES, NO_ROLE, fingerprint, read_certificate
 from dkv._security.expiry import describe_expiry
 from dkv._security.files import read_file
@@ -336,6 +336,8 @@ def client(
         raise click.UsageError("--endpoint requires --bundle FILE")
     is_piped = bundle is not None and is_stdout(bundle)
     with open_ca(directory) as ca:
+        if bundle:
+            check_output(bundle)
         result = ca.certify(
             name, role or ca.client_role(name), days, lambda: _prompt_new_passphrase(lock)
         )

@@ -5,7 +5,6 @@ aiohttp is an optional dependency, so the server is imported only when the comma
 
 import asyncio
 import ipaddress
-import stat
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -14,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dkv._host.extras import missing_extra
-from dkv._host.output_files import open_output
+from dkv._host.output_files import delete_regular_file, open_output
 from dkv._host.variables import read_utf8_variable
 from dkv._ids import parse_address
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
@@ -105,8 +104,7 @@ def _announce(options: "DashboardOptions", link: str) -> None:
         # keep its mode and owner, so delete it first. If the file cannot be replaced, `open_output`
         # reports the error.
         with suppress(OSError):
-            if stat.S_ISREG(options.link_file.lstat().st_mode):
-                options.link_file.unlink()
+            delete_regular_file(options.link_file)
         with open_output(options.link_file) as stream:
             stream.write(f"{link}\n".encode())
         print_note(f"Login link written to {options.link_file}")

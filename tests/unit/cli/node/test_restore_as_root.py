@@ -48,7 +48,9 @@ def _host(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Enter a directory that has root's private `home`, and `lib`, which belongs to the user."""
     with privileges(), scratch_directory() as directory:
         directory.chmod(0o755)
-        monkeypatch.chdir(directory)
+        # A test gives this directory away, and one of a stranger in /dev/shm would be refused.
+        (directory / "host").mkdir(mode=0o755)
+        monkeypatch.chdir(directory / "host")
         if run(*AS_USER, sys.executable, "-c", "import dkv_cli").returncode:
             pytest.skip("needs root, and a checkout and a Python that other users can read")
         Path("home").mkdir(mode=0o700)
@@ -205,6 +207,36 @@ def test_directory_that_the_user_cannot_reach_is_reported_first() -> None:
 def test_nearest_owner_gets_the_data() -> None:
     os.chown(".", USER + 1, USER + 1)  # Like a container's volume in someone's home directory.
     assert_user_can_start_node(run(*RESTORE, "home/backup.dkv"))
+
+
+@pytest.mark.parametrize("plant", [("mkdir",), ("ln", "-s", "../lib")], ids=["directory", "link"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        (*DKV, "restore", *CLUSTER, "home/backup.dkv", "--data-dir=tmp/n1"),
+        (*DKV, "recover", *CLUSTER, "home/survivor", "--new-data-dir=tmp/n1"),
+    ],
+    ids=["restore", "recover"],
+)
+def test_stranger_who_takes_the_name_in_tmp_does_not_get_the_data(
+    command: tuple[str, ...], plant: tuple[str, ...]
+) -> None:
+    Path("tmp").mkdir()
+    Path("tmp").chmod(0o1777)
+    assert run(*AS_USER, *plant, "tmp/n1").returncode == 0
+    assert f"tmp/n1 belongs to the user {USER}" in run(*command).stdout
+    assert not list(Path("tmp/n1").iterdir())
+
+
+def test_owner_of_the_nodes_key_is_no_stranger_on_a_volume_that_everyone_can_write() -> None:
+    assert run(*DKVCTL, "certs", "cluster", "n1").returncode == 0
+    Path("volume/n1").mkdir(parents=True)
+    Path("volume").chmod(0o777)
+    give_to_user("certs")
+    give_to_user("volume/n1")
+    options = ("--name=n1", "--initial-cluster=n1=a", "--certs=certs", "--data-dir=volume/n1")
+    assert run(*DKV, "restore", "home/backup.dkv", *options).returncode == 0
+    assert Path("volume/n1/log.db").stat().st_uid == USER
 
 
 def test_user_needs_no_access_to_the_ca_or_the_backup_url() -> None:

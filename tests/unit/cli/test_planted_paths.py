@@ -1,0 +1,84 @@
+"""Commands that prepare their output themselves also refuse what another user has planted."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from dkv._errors import FatalError, Misconfigured
+from dkv.client._config.contexts import Context
+from dkv_actors.runtime.storage.data_dir import DataDirectory
+from dkv_cli.exit_codes import Exit
+from dkv_cli.node.local import local
+from dkv_cli.node.recover import recover
+from dkv_services.admin.contexts import save_context
+from dkv_services.backup.directory_store import DirectoryStore
+from dkv_services.backup.object_store import StorageDeniedError
+from dkv_services.local import cluster
+from tests.support.certificates.certs_cli import CertsCli
+from tests.support.host.strangers import REFUSAL, give_away, shared_directory
+
+
+@pytest.fixture(autouse=True)
+def _host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Enter a directory in which the stranger's `tmp/link` leads to `home`."""
+    monkeypatch.chdir(tmp_path)
+    Path("home").mkdir()
+    with shared_directory(Path("tmp")):
+        Path("tmp/link").symlink_to("../home")
+        give_away("tmp/link")
+        yield
+    assert not os.listdir("home")
+
+
+@pytest.mark.parametrize("bundle", ["tmp/pipe", "tmp/dangling", "tmp/file", "tmp/link/new"])
+def test_bundle_is_refused_before_a_certificate_is_issued(bundle: str) -> None:
+    certs = CertsCli(Path("certs"))
+    certs.run_ok("cluster", "n1")
+    files = certs.read_files()
+    os.mkfifo("tmp/pipe")
+    os.symlink("../home/new", "tmp/dangling")
+    Path("tmp/file").touch()
+    give_away("tmp/pipe", "tmp/dangling", "tmp/file")
+    with open(os.open("tmp/pipe", os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        result = certs.run("client", "anna", "--role=admin", f"--bundle={bundle}")
+        assert not reader.read()
+    assert result.code == Exit.USAGE
+    assert REFUSAL in result.stderr
+    assert certs.read_files() == files
+
+
+@pytest.mark.parametrize("subcommand", ["init", "renew"])
+def test_ca_directory(subcommand: str) -> None:
+    assert REFUSAL in CertsCli(Path("tmp/link")).run(subcommand).stderr
+
+
+def test_contexts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", os.path.abspath("tmp/link"))
+    with pytest.raises(Misconfigured, match=REFUSAL):
+        save_context(Context("saved", ("a:1",), insecure=True))
+
+
+def test_backup_directory() -> None:
+    store = DirectoryStore(Path("tmp/link"))
+    with pytest.raises(StorageDeniedError, match=REFUSAL), store.open_write("timeline/a"):
+        pytest.fail("opening must fail")
+    with pytest.raises(StorageDeniedError, match=REFUSAL):
+        store.delete(["a"])
+
+
+def test_data_directory() -> None:
+    with pytest.raises(FatalError, match=REFUSAL):
+        DataDirectory(Path("tmp/link"))
+
+
+def test_local_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster, "_check_ports", lambda *_: pytest.fail("it must not start"))
+    assert REFUSAL in str(CliRunner().invoke(local, ["--dir=tmp/link"]).exception)
+
+
+def test_recover_refuses_before_it_reads_the_survivors() -> None:
+    result = CliRunner().invoke(recover, ["missing", "--save=tmp/link/a"])
+    assert REFUSAL in str(result.exception)
