@@ -19,6 +19,9 @@ jobs:
     name: Wheel, source archive and chart
     runs-on: ubuntu-24.04
     timeout-minutes: 30
+    outputs:
+      # Any job of this run can replace an artifact under its name, but not under its id.
+      artifact-id: ${{ steps.upload.outputs.artifact-id }}
     steps:
       - uses: actions/checkout@v6
         with:
@@ -32,6 +35,7 @@ jobs:
           fi
       - run: make packages REPOSITORY="ghcr.io/${GITHUB_REPOSITORY,,}"
       - uses: actions/upload-artifact@v7
+        id: upload
         with:
           name: packages
           path: build/packages
@@ -74,7 +78,7 @@ jobs:
 
   registry:
     name: Publish multi-platform image and chart
-    needs: image
+    needs: [files, image]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
@@ -82,7 +86,7 @@ jobs:
     steps:
       - uses: actions/download-artifact@v8
         with:
-          name: packages
+          artifact-ids: ${{ needs.files.outputs.artifact-id }}
           path: build/packages
       - name: Push the image and the chart
         env:
@@ -96,7 +100,7 @@ jobs:
 
   release:
     name: Publish the release
-    needs: registry
+    needs: [files, registry]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
@@ -104,7 +108,7 @@ jobs:
     steps:
       - uses: actions/download-artifact@v8
         with:
-          name: packages
+          artifact-ids: ${{ needs.files.outputs.artifact-id }}
       - name: Create the release
         env:
           GH_TOKEN: ${{ github.token }}
@@ -117,7 +121,7 @@ jobs:
   # This job comes last, because PyPI never lets a file be replaced.
   pypi:
     name: Publish to PyPI
-    needs: release
+    needs: [files, release]
     if: vars.PUBLISH_TO_PYPI == 'true'
     runs-on: ubuntu-24.04
     timeout-minutes: 10
@@ -131,7 +135,7 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v8
         with:
-          name: packages
+          artifact-ids: ${{ needs.files.outputs.artifact-id }}
           path: build/packages
       - name: Upload the wheel and the source archive
         run: |
