@@ -66,22 +66,22 @@ def input_name(path: Path) -> str:
     return "standard input" if inherited_descriptor(path, 0) == 0 else str(path)
 
 
-def is_same_file(fd: int, path: str | Path, dir_fd: int | None = None) -> bool:
-    """Return whether `path`, which may be relative to `dir_fd`, still refers to the open file `fd`.
+def is_same_file(fd: int, path: str | Path) -> bool:
+    """Return whether `path` still refers to the open file `fd`.
 
     The link count cannot be used for this: on NFS and fuse-overlayfs, a deleted file keeps a link
     while it is open.
     """
     try:
-        return os.path.samestat(os.stat(path, dir_fd=dir_fd), os.fstat(fd))
+        return os.path.samestat(os.stat(path), os.fstat(fd))
     except FileNotFoundError:
         return False
 
 
-def sync_directory(directory: str | Path, dir_fd: int | None = None) -> None:
+def sync_directory(directory: str | Path) -> None:
     """Fsync a directory, which makes the creation, renaming and deletion of its files durable."""
     if sys.platform != "win32":  # Windows cannot open a directory as a file.
-        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY, dir_fd=dir_fd)
+        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             sync_file(fd)
         finally:

@@ -27,13 +27,7 @@ from typing import IO
 from dkv._host.disk import UNSUPPORTED_ERRNOS, sync_file
 from dkv._host.file_lock import lock_file
 from dkv._host.files import FileError, inherited_descriptor, is_same_file, sync_directory
-from dkv._host.shared_directories import (
-    DirectoryEntry,
-    PlantedError,
-    check_directory,
-    find_entry,
-    own_users,
-)
+from dkv._host.shared_directories import DirectoryEntry, PlantedError, find_entry, own_users
 
 if sys.platform == "win32":
     from dkv._host import windows
@@ -82,7 +76,7 @@ def open_output(
         The binary stream to write to.
 
     Raises:
-        FileError: The file already exists, is another user's, or cannot be written.
+        FileError: The file already exists, may have been planted, or cannot be written.
     """
     try:
         with _open_target(path, replace, mode) as stream:
@@ -111,11 +105,9 @@ def check_output(path: Path) -> None:
     Raises:
         FileError: Another user may have planted the file, or a link on the way to it.
     """
-    if is_stream(path):
-        return
     try:
-        with find_entry(path, follow_link=True) as entry:
-            entry.check()
+        if not is_stream(path):
+            find_entry(path)
     except PlantedError as error:
         raise FileError(f"cannot write {path}: {error.strerror}") from error
     except OSError:
@@ -126,24 +118,22 @@ def check_output(path: Path) -> None:
 def _open_target(path: Path, replace: bool, mode: int) -> Iterator[IO[bytes]]:
     if (fd := inherited_descriptor(path, 1)) is not None:
         sys.stdout.flush()
-        with _open_descriptor(os.dup(fd)) as stream:
+        with _open_stream(os.dup(fd), replace) as stream:
             yield stream
         return
-    # As with O_EXCL, a new file is not created through a link.
-    with find_entry(path, follow_link=replace) as entry:
-        status = entry.check()
-        if status is not None and not stat.S_ISREG(status.st_mode):
-            sys.stdout.flush()
-            with _open_special_file(entry, status, replace) as stream:
-                yield stream
-        else:
-            stem = os.path.basename(entry.name)[:_MAX_STEM_CHARS]
-            with suppress(PermissionError):  # A drop directory can be written, but not listed.
-                remove_abandoned_temp_files(
-                    entry.directory, lambda name: name == stem, entry.dir_fd
-                )
-            with write_atomically(entry, replace, mode) as stream:
-                yield stream
+    # As with O_EXCL, a new file is not created through a link, which anyone may have planted.
+    target = find_entry(path, follow_link=replace)
+    target.check()
+    if _is_special_file(Path(target.path)):
+        sys.stdout.flush()
+        with _open_stream(Path(target.path), replace and not target.shared_parent) as stream:
+            yield stream
+    else:
+        directory, name = os.path.split(target.path)
+        with suppress(PermissionError):  # A drop directory can be written, but not listed.
+            remove_abandoned_temp_files(directory, lambda stem: stem == name[:_MAX_STEM_CHARS])
+        with write_atomically(target, replace, mode) as stream:
+            yield stream
 
 
 @contextmanager
@@ -154,15 +144,15 @@ def write_atomically(
 
     Raises:
         FileExistsError: The file exists, and `replace` is false.
-        OSError: The file is another user's, or cannot be written.
+        OSError: The file may have been planted, or cannot be written.
     """
     if target.check() is not None and not replace:
         raise FileExistsError
-    directory, name = os.path.split(target.name)
+    directory, name = os.path.split(target.path)
     temp_name = f"{name[:_MAX_STEM_CHARS]}.{os.urandom(4).hex()}{TEMP_SUFFIX}"
     temp_path = os.path.join(directory, temp_name)
     try:
-        with open(_create_temp_file(temp_path, mode, target.dir_fd), "wb") as stream:
+        with open(_create_temp_file(temp_path, mode), "wb") as stream:
             try:
                 yield stream
             except BaseException:
@@ -173,51 +163,17 @@ def write_atomically(
             _commit(stream, temp_path, target, replace)
     except BaseException:
         with suppress(OSError):
-            os.unlink(temp_path, dir_fd=target.dir_fd)
+            os.unlink(temp_path)
         raise
-    _sync_directory_if_supported(target)
-
-
-def delete_regular_file(path: Path) -> None:
-    """Delete a file unless it is a link, a pipe or the like, or raise `OSError`."""
-    with find_entry(path) as entry:
-        if (status := entry.check()) is not None and stat.S_ISREG(status.st_mode):
-            os.unlink(entry.name, dir_fd=entry.dir_fd)
+    _sync_directory_if_supported(directory or os.curdir)
 
 
 def create_private_directory(path: Path) -> None:
     """Durably create a directory and its missing parents with mode 700, or raise `OSError`."""
-    _create_directories(path, 0o700, parent_mode=0o700)
-
-
-def prepare_directory(path: Path, mode: int = 0o777) -> None:
-    """Durably create a directory if it is missing, and check that no other user has planted it.
-
-    Args:
-        path: The directory, whose files the caller will open by their paths.
-        mode: The permission bits of a new directory. Missing parents get the default ones.
-
-    Raises:
-        OSError: The directory cannot be created, or `check_directory` refuses it.
-    """
-    check_directory(path)
-    _create_directories(path, mode, parent_mode=0o777)
-    check_directory(path)  # Another user may have been quicker to create it.
-
-
-def _create_directories(path: Path, mode: int, parent_mode: int) -> None:
     for directory in reversed((path, *path.parents)):
         if not directory.exists():
-            with find_entry(directory) as entry:
-                try:
-                    os.mkdir(
-                        entry.name, mode if directory == path else parent_mode, dir_fd=entry.dir_fd
-                    )
-                except FileExistsError:
-                    entry.check()
-                    if not directory.is_dir():
-                        raise
-                _sync_directory_if_supported(entry)
+            directory.mkdir(mode=0o700, exist_ok=True)
+            _sync_directory_if_supported(directory.parent)
 
 
 def is_disk_full(error: OSError) -> bool:
@@ -225,120 +181,104 @@ def is_disk_full(error: OSError) -> bool:
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
-def _sync_directory_if_supported(entry: DirectoryEntry) -> None:
+def _sync_directory_if_supported(directory: str | Path) -> None:
     try:
-        sync_directory(entry.directory, entry.dir_fd)
+        sync_directory(directory)
     except OSError as error:
         if error.errno not in _CANNOT_SYNC_DIRECTORY_ERRNOS:
             raise
 
 
-def remove_abandoned_temp_files(
-    directory: str, matches: Callable[[str], object], dir_fd: int | None = None
-) -> None:
+def remove_abandoned_temp_files(directory: str, matches: Callable[[str], object]) -> None:
     """Delete the temporary files that killed processes have left in a directory.
 
     Args:
         directory: The directory to clean.
         matches: Selects files. It receives the first 50 characters of the file's final name.
-        dir_fd: The directory that `directory` is relative to, if not the current one.
 
     Raises:
         OSError: The directory cannot be listed.
     """
-    for file_name in _list_directory(directory, dir_fd):
+    for file_name in os.listdir(directory):
         name, _dot, random_part = file_name.removesuffix(TEMP_SUFFIX).rpartition(".")
         if not file_name.endswith(TEMP_SUFFIX) or len(random_part) != 8 or not matches(name):
             continue
         with suppress(OSError):  # The file is still locked, or has just been renamed.
-            _delete_unless_locked(os.path.join(directory, file_name), dir_fd)
+            _delete_unless_locked(os.path.join(directory, file_name))
+
+
+def _is_special_file(path: Path) -> bool:
+    """Return whether the path is a pipe, device or directory, which must not be replaced."""
+    try:
+        return not stat.S_ISREG(os.stat(path).st_mode)
+    except FileNotFoundError:
+        return False
 
 
 if sys.platform == "win32":
 
-    def _open_descriptor(fd: int) -> IO[bytes]:
-        return io.BufferedWriter(windows.RedirectedStream(fd, "w"))
+    def _open_stream(file: Path | int, replace: bool) -> IO[bytes]:
+        return io.BufferedWriter(windows.RedirectedStream(file, "w"))
 
-    def _open_special_file(
-        entry: DirectoryEntry, status: os.stat_result, replace: bool
-    ) -> IO[bytes]:
-        if stat.S_ISLNK(status.st_mode):
-            raise FileExistsError
-        return io.BufferedWriter(windows.RedirectedStream(Path(entry.name), "w"))
-
-    def _list_directory(directory: str, dir_fd: int | None) -> list[str]:
-        return os.listdir(directory)
-
-    def _create_temp_file(temp_path: str, mode: int, dir_fd: int | None) -> int:
+    def _create_temp_file(temp_path: str, mode: int) -> int:
         return windows.create_file(temp_path, private=not mode & stat.S_IROTH)
 
-    def _delete_unless_locked(path: str, dir_fd: int | None) -> None:
+    def _delete_unless_locked(path: str) -> None:
         os.unlink(path)
 
     def _commit(stream: IO[bytes], temp_path: str, target: DirectoryEntry, replace: bool) -> None:
         sync_file(stream.fileno())
         stream.close()  # An open file cannot be renamed.
-        windows.move_file(temp_path, target.name, replace=replace)
+        windows.move_file(temp_path, target.path, replace=replace)
 
 else:
 
-    def _open_descriptor(fd: int) -> IO[bytes]:
-        return open(fd, "wb")
-
-    def _open_special_file(
-        entry: DirectoryEntry, status: os.stat_result, replace: bool
-    ) -> IO[bytes]:
-        """Open the pipe or device that `status` describes, and nothing that has taken its place."""
-        is_link = stat.S_ISLNK(status.st_mode)
-        is_foreign_pipe = stat.S_ISFIFO(status.st_mode) and status.st_uid not in own_users()
-        if not replace and (is_link or is_foreign_pipe):
+    def _open_stream(file: Path | int, replace: bool) -> IO[bytes]:
+        if replace or isinstance(file, int):
+            return open(file, "wb")
+        # Check before opening, which waits for a pipe's reader, and again in case of a swap.
+        if _may_be_planted(file.lstat()):
             raise FileExistsError
-        flags = os.O_WRONLY | os.O_CLOEXEC
-        if is_link and not entry.is_shared:  # `find_entry` leaves those in /proc to the kernel.
-            return open(os.open(entry.name, flags, dir_fd=entry.dir_fd), "wb")
-        fd = os.open(entry.name, flags | os.O_NOFOLLOW, dir_fd=entry.dir_fd)
-        opened = os.fstat(fd)
-        # A new file can get the inode number of one that has just been deleted.
-        if not os.path.samestat(opened, status) or opened.st_uid != status.st_uid:
+        fd = os.open(file, os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        if _may_be_planted(os.fstat(fd)):
             os.close(fd)
             raise FileExistsError
         return open(fd, "wb")
 
-    def _list_directory(directory: str, dir_fd: int | None) -> list[str]:
-        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=dir_fd)
-        try:
-            return os.listdir(fd)
-        finally:
-            os.close(fd)
+    def _may_be_planted(status: os.stat_result) -> bool:
+        if stat.S_ISFIFO(status.st_mode):
+            return status.st_uid not in own_users()
+        return stat.S_ISLNK(status.st_mode) or stat.S_ISREG(status.st_mode)
 
-    def _create_temp_file(temp_path: str, mode: int, dir_fd: int | None) -> int:
+    def _create_temp_file(temp_path: str, mode: int) -> int:
         """Create and lock the temporary file, and return its descriptor."""
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         while True:
-            fd = os.open(temp_path, flags, mode, dir_fd=dir_fd)
+            fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
             # The lock keeps `remove_abandoned_temp_files` from deleting the file. A file system
             # without locks is safe too, because that function deletes only files that it can lock.
             with suppress(OSError):
                 lock_file(fd, wait=True)
-            if is_same_file(fd, temp_path, dir_fd):
+            if is_same_file(fd, temp_path):
                 return fd
             os.close(fd)  # Another process deleted the file as abandoned before it was locked.
 
-    def _delete_unless_locked(path: str, dir_fd: int | None) -> None:
-        fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=dir_fd)
+    def _delete_unless_locked(path: str) -> None:
+        fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
         try:
             lock_file(fd)
-            os.unlink(path, dir_fd=dir_fd)
+            os.unlink(path)
         finally:
             os.close(fd)
 
     def _commit(stream: IO[bytes], temp_path: str, target: DirectoryEntry, replace: bool) -> None:
-        old = target.check()  # A file that was planted meanwhile must not pass on its owner.
-        if replace and old is not None and stat.S_ISREG(old.st_mode):
+        # A file that was planted meanwhile must not pass on its owner and mode. Nor must a hard
+        # link in a shared directory, because it does not show who has created it.
+        old = target.check() if replace else None
+        if old and stat.S_ISREG(old.st_mode) and not (target.shared_parent and old.st_nlink > 1):
             _copy_permissions(stream.fileno(), old)
         sync_file(stream.fileno())
         # Move the file while it is locked, so that no other process deletes it.
-        _move_into_place(temp_path, target, replace)
+        _move_into_place(temp_path, target.path, replace)
 
     def _copy_permissions(fd: int, old: os.stat_result) -> None:
         """Copy owner, group and mode from the file that will be replaced.
@@ -353,22 +293,22 @@ else:
         with suppress(OSError):
             os.fchmod(fd, stat.S_IMODE(old.st_mode) & (0o777 if same_group else 0o707))
 
-    def _move_into_place(temp_path: str, target: DirectoryEntry, replace: bool) -> None:
+    def _move_into_place(temp_path: str, target: str, replace: bool) -> None:
         """Move the temporary file to its final name.
 
         Raises:
             FileExistsError: The target was created in the meantime, and `replace` is false.
         """
-        dir_fd = target.dir_fd
-        if not replace:
-            try:
-                os.link(temp_path, target.name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
-            except FileExistsError:
-                raise
-            except OSError:  # The file system has no hard links.
-                if target.check() is not None:
-                    raise FileExistsError from None
-            else:
-                os.unlink(temp_path, dir_fd=dir_fd)
-                return
-        os.replace(temp_path, target.name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+        if replace:
+            os.replace(temp_path, target)
+            return
+        try:
+            os.link(temp_path, target)
+        except FileExistsError:
+            raise
+        except OSError:  # The file system has no hard links.
+            if os.path.lexists(target):
+                raise FileExistsError from None
+            os.rename(temp_path, target)
+        else:
+            os.unlink(temp_path)

@@ -1,9 +1,12 @@
 """Resolve the paths that commands write to, and refuse what other users have planted there.
 
-A directory is *shared* if everyone can write to it, like /tmp, or if another user has created it in
-a shared directory. That user's link, pipe or file there could redirect the data or capture it.
-Linux has a similar rule (`fs.protected_symlinks` and its siblings), but it may be off, and does not
-cover a link that a program resolves itself, or a file that it replaces.
+A directory is *shared* if everyone can write to it. A stranger's link, pipe or file there could
+redirect the data or capture it. Linux has a similar rule (`fs.protected_symlinks` and others), but
+it may be off, and does not cover a link that a program resolves itself, or a file that it replaces.
+
+A stranger's directory counts as planted, and thus as shared, only if its parent has the sticky bit,
+like /tmp. Without that bit, others could replace any directory there, and the parent is usually a
+container's volume, where owners differ for harmless reasons.
 
 Windows has nothing to refuse, because its temporary directories are private, it has no pipes in
 directories, and only privileged users can create links.
@@ -13,11 +16,13 @@ import errno
 import os
 import stat
 import sys
-from collections.abc import Collection, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from dkv._host.files import HAS_FILE_MODES
 from dkv._host.users import ROOT, find_account
 
 _MAX_LINKS = 40  # The same limit as Linux has.
@@ -26,205 +31,136 @@ _MAX_LINKS = 40  # The same limit as Linux has.
 class PlantedError(PermissionError):
     """A path leads through, or to, something that another user may have planted."""
 
-    def __init__(self, path: str, problem: str) -> None:
+    def __init__(self, path: str, status: os.stat_result) -> None:
+        owner = find_account(status.st_uid, status.st_gid)
         super().__init__(
             errno.EACCES,
-            f"{path} {problem}, in a directory that other users can write to; remove it, or choose "
-            "a directory that only you can write to",
+            f"{path} belongs to the user {owner.name}, in a directory that other users can write "
+            "to; remove it, or choose a directory that only you can write to",
         )
 
 
 class DirectoryEntry(NamedTuple):
-    """A name in a directory, which other users cannot redirect to another directory.
+    """A name in a directory. Nothing need exist under that name.
 
     Attributes:
-        dir_fd: The directory that `name` is relative to, for the functions of `os`.
-        name: The path from there. Nothing need exist at it.
-        path: The whole path, for messages.
-        is_shared: Whether the entry's directory is shared.
+        path: The path, with its links resolved.
+        shared_parent: The status of the directory if it is shared, and otherwise None.
+        is_parent_planted: Whether a stranger may have planted that directory.
     """
 
-    dir_fd: int | None
-    name: str
     path: str
-    is_shared: bool
-
-    @property
-    def directory(self) -> str:
-        """The entry's directory, relative to `dir_fd`."""
-        return os.path.dirname(self.name) or os.curdir
+    shared_parent: os.stat_result | None = None
+    is_parent_planted: bool = False
 
     def check(self) -> os.stat_result | None:
         """Return the status of what has this name now, without following a link, or None.
 
         Raises:
-            PlantedError: It is another user's link, pipe or file in a shared directory.
+            PlantedError: It is a stranger's link, pipe or file in a shared directory.
         """
         try:
-            status = os.lstat(self.name, dir_fd=self.dir_fd)
+            status = os.lstat(self.path)
         except FileNotFoundError:
             return None
-        if self.is_shared:
-            _check_file(self.path, status)
+        if not stat.S_ISDIR(status.st_mode) and self.is_planted(status):
+            raise PlantedError(self.path, status)
         return status
 
-
-def check_directory(path: Path, also_trusted: Collection[int] = ()) -> set[int]:
-    """Check a directory whose files a command opens by their paths. It need not exist.
-
-    This is stricter than `find_entry`. It also refuses another user's directory in a shared one,
-    because that user could change its contents, or swap it for a link, at any time. The owners of
-    the directories above are trusted, because they could do the same in any directory of theirs.
-
-    Args:
-        path: The directory.
-        also_trusted: The ids of further users whose directories and files are accepted.
-
-    Returns:
-        The ids of the users who own the directories and links on the way.
-
-    Raises:
-        PlantedError: Another user may have planted the directory, or something in it.
-        OSError: The path cannot be resolved.
-    """
-    owners: set[int] = set()
-    if sys.platform != "win32":
-        trusted = {*_trusted_users(), *also_trusted}
-        with ExitStack() as stack, suppress(FileNotFoundError):
-            for entry, status in _walk(stack, [*_split(path), os.curdir], trusted):
-                if status is not None:
-                    if entry.is_shared:
-                        _check_owner(entry.path, status, trusted | owners)
-                    owners.add(status.st_uid)
-            for child in path.iterdir() if entry.is_shared else ():
-                with suppress(FileNotFoundError):
-                    _check_owner(str(child), child.lstat(), trusted | owners)
-    return owners
-
-
-@contextmanager
-def find_entry(path: Path, *, follow_link: bool = False) -> Iterator[DirectoryEntry]:
-    """Resolve a path, and keep the result valid during the block.
-
-    The entry itself can change at any moment, so use it only with calls that follow no link.
-
-    Args:
-        path: The path. Its directory must exist.
-        follow_link: Whether to follow the last component too, if it is a link.
-
-    Raises:
-        PlantedError: The path leads through another user's link in a shared directory.
-        OSError: The path cannot be resolved.
-    """
-    if sys.platform == "win32":
-        name = os.path.realpath(path) if follow_link and os.path.islink(path) else str(path)
-        yield DirectoryEntry(None, name, name, is_shared=False)
-    else:
-        with ExitStack() as stack:
-            *_, (entry, _status) = _walk(stack, _split(path), _trusted_users(), follow_link)
-            yield entry
+    def is_planted(self, status: os.stat_result) -> bool:
+        """Return whether a stranger may have planted this entry, which has the given status."""
+        parent = self.shared_parent
+        if parent is None or status.st_uid in own_users():
+            return False
+        if not self.is_parent_planted:
+            if status.st_uid == parent.st_uid:  # The owner needs no shared directory for this.
+                return False
+            is_mounted = status.st_dev != parent.st_dev
+            if stat.S_ISDIR(status.st_mode) and (is_mounted or not parent.st_mode & stat.S_ISVTX):
+                return False
+        # NFS can give this user's files to `nobody`, and some file systems have one fixed owner.
+        with suppress(OSError), tempfile.TemporaryFile(dir=Path(self.path).parent) as probe:
+            return status.st_uid != os.fstat(probe.fileno()).st_uid
+        return True
 
 
 def own_users() -> set[int]:
-    """Return the ids of root and of the user who has run this command, even through sudo."""
+    """Return the ids of root, of this process's users, and of the user who has run sudo."""
     users = {ROOT.uid}
     if sys.platform != "win32":
-        users.add(os.getuid())
+        users.update((os.getuid(), os.geteuid()))
         with suppress(KeyError, ValueError):
             users.add(int(os.environ["SUDO_UID"]))
     return users
 
 
-def _trusted_users() -> set[int]:
-    users = own_users()
-    if sys.platform != "win32":
-        users.add(os.geteuid())  # Root may be acting as a node's user.
-    return users
+def check_directory(path: Path) -> None:
+    """Check a directory that will hold keys or data, before it is created if it is missing.
+
+    Raises:
+        PlantedError: A stranger may have planted the directory, or a link on the way to it.
+        OSError: The path cannot be resolved.
+    """
+    entry = find_entry(path)
+    if (status := entry.check()) is not None and entry.is_planted(status):
+        raise PlantedError(entry.path, status)
 
 
-def _check_file(path: str, status: os.stat_result) -> None:
-    if not stat.S_ISDIR(status.st_mode):
-        _check_owner(path, status, _trusted_users())
-        if status.st_nlink > 1:  # A hard link does not show who has created it.
-            raise PlantedError(path, "has several hard links")
+def find_entry(path: Path, *, follow_link: bool = True) -> DirectoryEntry:
+    """Resolve a path, which need not exist. The result can change, so follow no link from it.
+
+    Args:
+        path: The path.
+        follow_link: Whether to follow the last component too, if it is a link.
+
+    Raises:
+        PlantedError: The path leads through a stranger's link in a shared directory.
+        OSError: The path cannot be resolved.
+    """
+    if not HAS_FILE_MODES:
+        is_link = follow_link and os.path.islink(path)
+        return DirectoryEntry(os.path.realpath(path) if is_link else str(path.absolute()))
+    *_, (entry, _status) = walk(path, follow_link=follow_link)
+    return entry
 
 
-def _check_owner(path: str, status: os.stat_result, trusted: Collection[int]) -> None:
-    if status.st_uid not in trusted:
-        owner = find_account(status.st_uid, status.st_gid)
-        raise PlantedError(path, f"belongs to the user {owner.name}")
+def walk(
+    path: Path, *, follow_link: bool = True
+) -> Iterator[tuple[DirectoryEntry, os.stat_result | None]]:
+    """Like `find_entry`, but yield each directory and link on the way too, with its status."""
+    with suppress(OSError):  # A user may be unable to reach the current directory from the root.
+        os.stat(Path.cwd())
+        path = path.absolute()
+    parts = [*path.parts] if path.is_absolute() else [os.curdir, *path.parts]
+    directory = DirectoryEntry("")  # The entries in this directory differ from it only in `path`.
+    links = 0
+    while parts:
+        part = parts.pop(0)
+        if os.path.isabs(part):
+            directory = DirectoryEntry("")
+        entry = directory._replace(path=os.path.join(directory.path, part))
+        status = entry.check() if parts or follow_link else None
+        if status is None:
+            yield entry._replace(path=os.path.join(entry.path, *parts)), None
+            return
+        yield entry, status
+        if _is_ordinary_link(entry.path, status):
+            if (links := links + 1) > _MAX_LINKS:
+                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+            parts[:0] = Path(os.readlink(entry.path)).parts or [os.curdir]
+        elif parts:
+            if stat.S_ISLNK(status.st_mode):
+                status = os.stat(entry.path)
+            is_planted = entry.is_planted(status)
+            is_shared = is_planted or status.st_mode & stat.S_IWOTH
+            directory = DirectoryEntry(entry.path, status if is_shared else None, is_planted)
 
 
-if sys.platform != "win32":
-    # O_PATH and O_SEARCH need no permission to list the directory.
-    _SEARCH_ONLY: int = getattr(os, "O_PATH", getattr(os, "O_SEARCH", os.O_RDONLY))
-
-    def _split(path: Path) -> list[str]:
-        """Return a path's components, from the root if this user can reach them that way."""
-        with suppress(OSError):
-            os.stat(Path.cwd())
-            path = path.absolute()
-        return [*path.parts] if path.name else [*path.parts, os.curdir]
-
-    def _walk(
-        stack: ExitStack, parts: list[str], trusted: Collection[int], follow_link: bool = True
-    ) -> Iterator[tuple[DirectoryEntry, os.stat_result | None]]:
-        """Resolve a path as the kernel does, and yield each component with its status."""
-        is_shared = bool(parts[0] != "/" and os.stat(os.curdir).st_mode & stat.S_IWOTH)
-        directory = DirectoryEntry(
-            None, "", "", is_shared
-        )  # Here, `is_shared` is about its contents.
-        links = 0
-        while parts:
-            part = parts.pop(0)
-            entry = directory._replace(
-                name=os.path.join(directory.name, part),
-                path=os.path.join(directory.path, part),
-                is_shared=directory.is_shared and not os.path.isabs(part),
-            )
-            try:
-                status = os.lstat(entry.name, dir_fd=entry.dir_fd)
-            except FileNotFoundError:
-                if parts:
-                    raise
-                yield entry, None
-                return
-            yield entry, status
-            if (parts or follow_link) and _is_ordinary_link(entry, status):
-                if (links := links + 1) > _MAX_LINKS:
-                    raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
-                parts[:0] = Path(_read_link(entry)).parts or [os.curdir]
-            elif parts:
-                directory = _enter(stack, entry, trusted)
-
-    def _is_ordinary_link(entry: DirectoryEntry, status: os.stat_result) -> bool:
-        """Only the kernel can follow a link in /proc to a pipe, or into another container."""
-        if not stat.S_ISLNK(status.st_mode):
-            return False
-        with suppress(OSError):
-            if status.st_dev == os.lstat("/proc/self").st_dev:
-                return stat.S_ISREG(os.stat(entry.name, dir_fd=entry.dir_fd).st_mode)
-        return True
-
-    def _read_link(entry: DirectoryEntry) -> str:
-        if entry.is_shared and hasattr(os, "O_PATH"):
-            # Without the sticky bit, others could swap the link between the check and the read.
-            fd = os.open(entry.name, _SEARCH_ONLY | os.O_NOFOLLOW, dir_fd=entry.dir_fd)
-            try:
-                _check_file(entry.path, os.fstat(fd))
-                return os.readlink("", dir_fd=fd)
-            finally:
-                os.close(fd)
-        entry.check()
-        return os.readlink(entry.name, dir_fd=entry.dir_fd)
-
-    def _enter(stack: ExitStack, entry: DirectoryEntry, trusted: Collection[int]) -> DirectoryEntry:
-        """Step into a directory. If others could swap it for a link, hold it open."""
-        if entry.is_shared:
-            flags = _SEARCH_ONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-            fd = os.open(entry.name, flags, dir_fd=entry.dir_fd)
-            stack.callback(os.close, fd)
-            entry = entry._replace(dir_fd=fd, name=os.curdir)
-        status = os.stat(entry.name, dir_fd=entry.dir_fd)
-        is_planted = entry.is_shared and status.st_uid not in trusted
-        return entry._replace(is_shared=is_planted or bool(status.st_mode & stat.S_IWOTH))
+def _is_ordinary_link(path: str, status: os.stat_result) -> bool:
+    """Only the kernel can follow a link in /proc to a pipe, or into another container."""
+    if not stat.S_ISLNK(status.st_mode):
+        return False
+    with suppress(OSError):
+        if status.st_dev == os.lstat("/proc/self").st_dev:
+            return os.path.isfile(path)
+    return True

@@ -330,7 +330,7 @@ def restore(
     directory = data_dir or Path(f"{options.name}.dkv")
     _check_deadline_options(if_empty, until, to_time)
     key_file = probe.peer_key_file or options.key_file
-    click.get_current_context().with_resource(as_node_user(directory, key_file))
+    click.get_current_context().with_resource(as_node_user(directory, key_file, if_empty=if_empty))
     restore_id = generate_restore_id()
     if until is None:
         begin_restore(directory)

@@ -7,7 +7,7 @@ import json
 from pathlib import Path
 
 from dkv._errors import Misconfigured
-from dkv._host.output_files import open_output, prepare_directory
+from dkv._host.output_files import check_output, open_output
 from dkv.client._config.contexts import (
     Context,
     config_directory,
@@ -45,8 +45,9 @@ def delete_context(name: str) -> None:
 
 
 def _write(path: Path, text: str) -> None:
+    check_output(path)
     try:
-        prepare_directory(path.parent, 0o700)
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
         message = f"cannot create context directory {path.parent}: {error.strerror}"
         raise Misconfigured(message) from None

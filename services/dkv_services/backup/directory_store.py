@@ -14,7 +14,7 @@ from dkv._host.output_files import (
     remove_abandoned_temp_files,
     write_atomically,
 )
-from dkv._host.shared_directories import DirectoryEntry, find_entry
+from dkv._host.shared_directories import find_entry
 from dkv_services.backup.object_store import (
     ObjectNotFoundError,
     StorageDeniedError,
@@ -83,9 +83,8 @@ class DirectoryStore:
         path = self._root / name
         with ExitStack() as pending_file:
             with _storage_errors("write", path):
-                create_private_directory(path.parent)
-                entry = pending_file.enter_context(find_entry(path))
-                self._clean(path.parent, entry)
+                entry = find_entry(path, follow_link=False)
+                self._prepare(path.parent)
                 file = pending_file.enter_context(write_atomically(entry, replace=True))
 
             def write_chunk(data: bytes, is_last: bool) -> None:
@@ -101,17 +100,14 @@ class DirectoryStore:
         """Delete files. Directories remain, because another process may be about to use them."""
         for name in names:
             path = self._root / name
-            with (
-                _storage_errors("delete", path),
-                suppress(FileNotFoundError),
-                find_entry(path) as entry,
-            ):
-                os.unlink(entry.name, dir_fd=entry.dir_fd)
+            with _storage_errors("delete", path):
+                Path(find_entry(path, follow_link=False).path).unlink(missing_ok=True)
 
-    def _clean(self, directory: Path, entry: DirectoryEntry) -> None:
+    def _prepare(self, directory: Path) -> None:
+        create_private_directory(directory)
         # Scanning for every write would be slow. Once is enough, as a killed writer is restarted.
         if directory not in self._directories_to_skip:
-            remove_abandoned_temp_files(entry.directory, lambda _name: True, entry.dir_fd)
+            remove_abandoned_temp_files(str(directory), lambda _name: True)
             self._directories_to_skip.add(directory)
 
 

@@ -29,7 +29,6 @@ from types import TracebackType
 from typing import NamedTuple
 
 from dkv._host.file_lock import lock_directory
-from dkv._host.output_files import prepare_directory
 from dkv._host.shared_directories import check_directory
 from dkv._security.certificate import (
     CLIENT_ROLES,
@@ -105,11 +104,10 @@ class CertificateDirectory:
 
     def __enter__(self) -> "CertificateDirectory":
         try:
+            check_directory(self.path)
             if self._create:
-                prepare_directory(self.path, 0o755)
-            elif self.path.exists():
-                check_directory(self.path)
-            else:
+                self.path.mkdir(mode=0o755, parents=True, exist_ok=True)
+            elif not self.path.exists():
                 raise CertificateError(self._missing_authority_message())
             self._lock_fd = lock_directory(self.path)
         except OSError as error:

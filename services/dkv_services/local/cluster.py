@@ -13,7 +13,7 @@ from pathlib import Path
 
 from dkv._errors import DkvError, ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
-from dkv._host.output_files import prepare_directory
+from dkv._host.output_files import check_output
 from dkv._host.parent_death import ParentWatchdog
 from dkv._host.tcp_port import listen
 from dkv._ids import Address, ClusterSeed
@@ -23,6 +23,7 @@ from dkv.client import Client
 from dkv.client._config.contexts import Context
 from dkv.client._config.target import TargetOptions
 from dkv_actors.core.backoff_timer import BackoffTimer
+from dkv_actors.runtime.storage.data_dir import has_log
 from dkv_actors.runtime.storage.errors import older_format_error
 from dkv_actors.runtime.storage.restore_marker import has_data
 from dkv_actors.runtime.storage.watermark import has_older_format
@@ -55,6 +56,7 @@ def _lock_directory(directory: Path) -> None:
 
     Otherwise a second `dkv local` would connect to the first one's nodes and report success.
     """
+    directory.mkdir(parents=True, exist_ok=True)
     lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         lock_file(lock)
@@ -125,7 +127,8 @@ class LocalCluster:
         agent_command: The command that starts the backup agent (see `LocalAgent`), if any.
 
     Raises:
-        FatalError: The directory is unwritable, in use or of an older format, or a port is taken.
+        FileError: Another user may have planted a file in the directory, or a link to it.
+        FatalError: The directory is in use or has an older format, or a port is unavailable.
         CertificateError: The certificates cannot be created.
     """
 
@@ -141,11 +144,10 @@ class LocalCluster:
         console: Console,
         agent_command: Sequence[str] = (),
     ) -> None:
-        try:
-            prepare_directory(directory)
-        except OSError as error:
-            message = f"cannot write to {directory}: {error.strerror}"
-            raise FatalError(ExitCode.DISK_UNWRITABLE, message) from error
+        # A directory that has been used before may rightly contain another user's files.
+        if not any(has_log(directory / name) for name in _NODE_NAMES):
+            for path in (directory / "lock", *directory.glob("logs/*"), directory / "logs"):
+                check_output(path)
         directory = directory.resolve()
         if any(has_older_format(directory / name) for name in _NODE_NAMES):
             raise older_format_error(directory, "dkv local --restore backup.dkv")

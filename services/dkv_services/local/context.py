@@ -12,7 +12,7 @@ from pathlib import Path
 
 from dkv._errors import Misconfigured
 from dkv._host.file_lock import lock_file
-from dkv._host.output_files import prepare_directory
+from dkv._host.shared_directories import find_entry
 from dkv.client._config.contexts import (
     Context,
     context_path,
@@ -91,8 +91,9 @@ class LocalContext:
         path = context_path(name)
         # Lock first, because two clusters may start at the same time.
         try:
-            prepare_directory(path.parent, 0o700)
-            self._lock = os.open(path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT, 0o600)
+            lock_path = find_entry(path.with_suffix(".lock")).path
+            path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            self._lock = os.open(lock_path, os.O_RDWR | os.O_CREAT, 0o600)
             lock_file(self._lock)
         except BlockingIOError:
             raise Misconfigured(f"another `dkv local` is using the context {name}") from None

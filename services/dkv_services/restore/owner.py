@@ -8,17 +8,21 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from dkv._errors import Misconfigured
-from dkv._host.shared_directories import PlantedError, check_directory
+from dkv._host.shared_directories import PlantedError, walk
 from dkv._host.users import ROOT, Account, acting_as, find_account, find_owner, is_root
+from dkv_actors.runtime.storage.data_dir import has_log
 
 
 @contextmanager
-def as_node_user(directory: Path, key_file: Path | None) -> Iterator[None]:
+def as_node_user(
+    directory: Path, key_file: Path | None, *, if_empty: bool = False
+) -> Iterator[None]:
     """Let root act as the owner of a data directory, or of the nearest directory above it.
 
     Args:
         directory: The data directory, which need not exist.
         key_file: The node's private key, if it has one. Its owner shows who runs the node.
+        if_empty: Whether the caller leaves existing data alone, as before each start of a node.
 
     Raises:
         Misconfigured: The node's user would not own the data or cannot do the work, or another
@@ -28,10 +32,12 @@ def as_node_user(directory: Path, key_file: Path | None) -> Iterator[None]:
         yield
         return
     owner = find_owner(directory)
-    key_file = key_file if key_file and key_file.exists() else None
-    _check_not_planted(directory, owner, key_file)
-    if key_file:
+    is_known = owner == ROOT or (if_empty and has_log(directory))
+    if key_file and key_file.exists():
         _check_key_owner(directory, owner, key_file)
+        is_known = is_known or key_file.stat().st_uid == owner.uid
+    if not is_known:
+        _check_not_planted(directory, owner)
     existing = next(path for path in (directory, *directory.parents) if os.path.lexists(path))
     with acting_as(owner):
         if owner != ROOT:
@@ -39,19 +45,18 @@ def as_node_user(directory: Path, key_file: Path | None) -> Iterator[None]:
         yield
 
 
-def _check_not_planted(directory: Path, owner: Account, key_file: Path | None) -> None:
+def _check_not_planted(directory: Path, owner: Account) -> None:
     """Otherwise, whoever first takes the directory's name in /tmp would be given the data."""
     try:
-        owners = check_directory(directory, [key_file.stat().st_uid] if key_file else [])
-    except PlantedError as error:
-        raise Misconfigured(f"cannot restore into {directory}: {error.strerror}") from error
-    except OSError:  # Opening the directory reports this later.
-        return
-    if owner != ROOT and owner.uid not in owners:
-        raise Misconfigured(
-            f"cannot restore into {directory}: its owner has just changed; choose a directory that "
-            "only you can write to"
-        )
+        for entry, status in walk(directory):
+            if status is not None and status.st_uid == owner.uid:
+                if entry.is_planted(status):
+                    raise PlantedError(entry.path, status)
+                return
+        problem = "its owner has just changed; choose a directory that only you can write to"
+    except OSError as error:
+        problem = str(error.strerror)
+    raise Misconfigured(f"cannot restore into {directory}: {problem}")
 
 
 def _check_key_owner(directory: Path, owner: Account, key_file: Path) -> None:

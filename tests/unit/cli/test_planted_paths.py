@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -69,14 +70,30 @@ def test_backup_directory() -> None:
         store.delete(["a"])
 
 
-def test_data_directory() -> None:
+@pytest.mark.parametrize("path", ["tmp/link", "tmp/n1", "tmp"])
+def test_new_data_directory(path: str) -> None:
+    Path("tmp/n1").mkdir()
+    Path("tmp/watermark").symlink_to("../home/new")
+    give_away("tmp/n1", "tmp/watermark")
     with pytest.raises(FatalError, match=REFUSAL):
-        DataDirectory(Path("tmp/link"))
+        DataDirectory(Path(path))
 
 
-def test_local_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("path", ["tmp/n1", "tmp"])
+def test_node_starts_on_its_data_whoever_owns_it(path: str) -> None:
+    with closing(DataDirectory(Path(path))) as directory:
+        directory.log_store().close()
+    give_away(*Path("tmp").rglob("*"))
+    DataDirectory(Path(path)).close()
+
+
+@pytest.mark.parametrize("path", ["tmp/link", "tmp"])
+def test_local_cluster(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("tmp/logs").mkdir()
+    Path("tmp/logs/n1.log").symlink_to("../../home/new")
+    give_away("tmp/logs", "tmp/logs/n1.log")
     monkeypatch.setattr(cluster, "_check_ports", lambda *_: pytest.fail("it must not start"))
-    assert REFUSAL in str(CliRunner().invoke(local, ["--dir=tmp/link"]).exception)
+    assert REFUSAL in str(CliRunner().invoke(local, ["--dir", path]).exception)
 
 
 def test_recover_refuses_before_it_reads_the_survivors() -> None:

@@ -25,7 +25,7 @@ from typing import NamedTuple
 from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
 from dkv._host.files import sync_directory
-from dkv._host.output_files import prepare_directory
+from dkv._host.shared_directories import check_directory, find_entry
 from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.runtime.storage.disk_space import FileDiskSpace, has_free_space
 from dkv_actors.runtime.storage.errors import older_format_error
@@ -48,6 +48,21 @@ _NODE_FILE_PATTERNS = (
 def list_node_files(directory: Path) -> list[Path]:
     """Return the files that a node may have written, ignoring others such as `lost+found`."""
     return sorted({path for pattern in _NODE_FILE_PATTERNS for path in directory.glob(pattern)})
+
+
+def has_log(directory: Path) -> bool:
+    """Return whether a node has already used the directory."""
+    with suppress(OSError):
+        return (directory / "log.db").stat().st_size > 0
+    return False
+
+
+def _check_not_planted(directory: Path) -> None:
+    """Raise `OSError` if another user may have planted the directory, or a node's file in it."""
+    check_directory(directory)
+    for path in directory.glob("*"):
+        if any(map(path.match, ("lock", "unfinished", *_NODE_FILE_PATTERNS))):
+            find_entry(path)
 
 
 def check_no_node_files(directory: Path) -> None:
@@ -156,7 +171,12 @@ class DataDirectory:
         self._deleting_since_us = 0
         self.log: SqliteLogStore | None = None
         try:
-            prepare_directory(directory, 0o700)
+            # Owners change for harmless reasons in containers, which must not cost a node its data.
+            if not has_log(directory):
+                _check_not_planted(directory)
+            if not directory.exists():
+                directory.mkdir(mode=0o700, parents=True)
+                sync_directory(directory.parent)
             self._lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             self._acquire_lock()
             # The pid only improves an error message. On a full disk, the node must get far enough

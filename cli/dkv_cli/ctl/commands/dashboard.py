@@ -5,6 +5,7 @@ aiohttp is an optional dependency, so the server is imported only when the comma
 
 import asyncio
 import ipaddress
+import stat
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dkv._host.extras import missing_extra
-from dkv._host.output_files import delete_regular_file, open_output
+from dkv._host.output_files import check_output, open_output
 from dkv._host.variables import read_utf8_variable
 from dkv._ids import parse_address
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
@@ -100,11 +101,13 @@ def _announce(options: "DashboardOptions", link: str) -> None:
     if options.link_file is None:
         click.echo(link)
     else:
+        check_output(options.link_file)
         # The link contains the secret, so only this user may read the file. An existing file would
         # keep its mode and owner, so delete it first. If the file cannot be replaced, `open_output`
         # reports the error.
         with suppress(OSError):
-            delete_regular_file(options.link_file)
+            if stat.S_ISREG(options.link_file.lstat().st_mode):
+                options.link_file.unlink()
         with open_output(options.link_file) as stream:
             stream.write(f"{link}\n".encode())
         print_note(f"Login link written to {options.link_file}")

@@ -231,12 +231,24 @@ def test_stranger_who_takes_the_name_in_tmp_does_not_get_the_data(
 def test_owner_of_the_nodes_key_is_no_stranger_on_a_volume_that_everyone_can_write() -> None:
     assert run(*DKVCTL, "certs", "cluster", "n1").returncode == 0
     Path("volume/n1").mkdir(parents=True)
-    Path("volume").chmod(0o777)
+    Path("volume").chmod(0o1777)
     give_to_user("certs")
     give_to_user("volume/n1")
     options = ("--name=n1", "--initial-cluster=n1=a", "--certs=certs", "--data-dir=volume/n1")
     assert run(*DKV, "restore", "home/backup.dkv", *options).returncode == 0
     assert Path("volume/n1/log.db").stat().st_uid == USER
+
+
+def test_init_container_restores_on_a_volume_and_can_run_again() -> None:
+    Path("volume/n1").mkdir(parents=True)
+    Path("volume").chmod(0o777)
+    give_to_user("volume/n1")
+    unattended = ("--if-empty", f"--until={datetime.now(UTC) + timedelta(hours=1):%FT%TZ}")
+    options = ("--name=n1", "--initial-cluster=n1=a", "--insecure", "--data-dir=volume/n1")
+    command = (*DKV, "restore", "home/backup.dkv", *options, *unattended)
+    assert run(*command).returncode == 0
+    Path("volume").chmod(0o1777)
+    assert "Skipping restore" in run(*command).stdout
 
 
 def test_user_needs_no_access_to_the_ca_or_the_backup_url() -> None:

@@ -12,7 +12,6 @@ from dkv._errors import Misconfigured
 from dkv._host import output_files
 from dkv._host.files import HAS_FILE_MODES, FileError, input_name, open_input
 from dkv._host.output_files import is_stdout, open_output
-from dkv._host.shared_directories import find_entry
 
 
 def _write(path: Path, content: bytes, **options: bool) -> None:
@@ -135,11 +134,10 @@ def test_existing_file_is_protected_without_hard_link_support(tmp_path: Path) ->
     target = tmp_path / "target"
     temporary.mkdir()
     target.write_bytes(b"old")
-    with find_entry(target) as entry:
-        with pytest.raises(FileExistsError):
-            output_files._move_into_place(str(temporary), entry, replace=False)
-        target.unlink()
-        output_files._move_into_place(str(temporary), entry, replace=False)
+    with pytest.raises(FileExistsError):
+        output_files._move_into_place(str(temporary), str(target), replace=False)
+    target.unlink()
+    output_files._move_into_place(str(temporary), str(target), replace=False)
     assert _list_names(tmp_path) == ["target"]
 
 
@@ -180,10 +178,9 @@ def test_file_that_takes_the_place_of_a_pipe_is_not_written(
     (tmp_path / "planted").touch()
     real_open = os.open
 
-    def swap_and_open(name: str, flags: int, *, dir_fd: int | None) -> int:
-        if flags & os.O_WRONLY:
-            (tmp_path / "planted").replace(path)
-        return real_open(name, flags, dir_fd=dir_fd)
+    def swap_and_open(name: Path, flags: int) -> int:
+        (tmp_path / "planted").replace(path)
+        return real_open(name, flags)
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "open", swap_and_open)

@@ -2,15 +2,17 @@
 
 import os
 import stat
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import IO
 
 import pytest
 
 from dkv._host.files import FileError
-from dkv._host.output_files import delete_regular_file, open_output, prepare_directory
-from dkv._host.shared_directories import PlantedError
+from dkv._host.output_files import open_output
+from dkv._host.shared_directories import PlantedError, check_directory
 from tests.support.host.platforms import linux_only
 from tests.support.host.strangers import REFUSAL, STRANGER, give_away, shared_directory
 
@@ -71,8 +73,6 @@ def test_file_is_refused_before_anything_is_written() -> None:
     with pytest.raises(FileError, match=REFUSAL) as error, open_output(Path("tmp/a"), replace=True):
         pytest.fail("opening must fail")
     assert "redirect standard output" not in str(error.value)
-    with pytest.raises(PlantedError):
-        delete_regular_file(Path("tmp/a"))
     assert os.listdir("tmp") == ["a"]
 
 
@@ -102,17 +102,19 @@ def test_link_is_not_followed(target: str, path: str) -> None:
 
 def test_hard_link_does_not_pass_on_its_mode() -> None:
     os.link(create_file("home/public"), "tmp/a")
-    with pytest.raises(FileError, match="several hard links"):
-        write("tmp/a")
+    write("tmp/a")
+    assert stat.S_IMODE(os.stat("tmp/a").st_mode) == 0o600
 
 
 def test_strangers_directory_gets_new_files_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    """NFS may give a directory to `nobody` even though this user has created it."""
+    os.chmod("tmp", 0o1777)
     give_away(create_directory("tmp/out"), create_directory("tmp/out/deep"))
     give_away(create_file("tmp/out/deep/a"))
     monkeypatch.chdir("tmp/out/deep")
     with pytest.raises(FileError, match=REFUSAL):
         write("a")
+    with pytest.raises(PlantedError, match=REFUSAL):
+        check_directory(Path())
     write("b")
     assert (os.stat("b").st_uid, stat.S_IMODE(os.stat("b").st_mode)) == (0, 0o600)
 
@@ -126,28 +128,21 @@ def test_file_that_is_planted_meanwhile_does_not_become_the_owner() -> None:
     assert not Path("tmp/a").read_bytes()
 
 
-def test_directory_that_is_swapped_for_a_link_redirects_nothing() -> None:
-    give_away(create_directory("tmp/out"))
-    with open_output(Path("tmp/out/a"), replace=True):
-        os.rename("tmp/out", "tmp/moved")
-        give_away(create_link("tmp/out", "../home"))
-    assert (os.listdir("home"), os.listdir("tmp/moved")) == ([], ["a"])
+def test_pipe_that_is_swapped_after_its_check_receives_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    real_open = os.open
 
-
-@linux_only("O_PATH")
-def test_link_that_is_swapped_after_its_check_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    create_link("tmp/a", "../home/intended")
-    give_away(create_link("tmp/planted", "../home/victim"))
-    read_link = os.readlink
-
-    def swap_and_read(name: str, *, dir_fd: int | None) -> str:
+    def swap_and_open(name: Path, flags: int) -> int:
         os.replace("tmp/planted", "tmp/a")
-        return read_link(name, dir_fd=dir_fd)
+        return real_open(name, flags)
 
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "readlink", swap_and_read)
-        write("tmp/a")
-    assert os.listdir("home") == ["intended"]
+    with create_pipe("tmp/a"), create_pipe("tmp/planted") as read:
+        give_away("tmp/planted")
+        with monkeypatch.context() as patch, pytest.raises(FileError):  # noqa: PT012
+            patch.setattr(os, "open", swap_and_open)
+            write("tmp/a")
+        assert not read()
 
 
 # -- Accepted --------------------------------------------------------------------------------------
@@ -184,32 +179,30 @@ def test_loop_of_links_is_an_error() -> None:
         write(create_link("tmp/a", "a"))
 
 
-# -- Directories whose files are opened by path ----------------------------------------------------
-@pytest.mark.parametrize("path", ["tmp/out", "tmp/out/new", "tmp/link", "tmp/link/new", "tmp"])
-def test_planted_directory_is_refused(path: str) -> None:
-    give_away(create_directory("tmp/out"), create_link("tmp/link", "../home"))
-    with pytest.raises(PlantedError, match=REFUSAL):
-        prepare_directory(Path(path))
-    assert os.listdir("tmp/out") == os.listdir("home") == []
+def test_files_of_the_directorys_owner_are_replaced() -> None:
+    """A user has opened their directory to a container, which runs as somebody else."""
+    give_away("tmp", create_file("tmp/a"), create_link("tmp/link", "a"))
+    write("tmp/link")
+    assert Path("tmp/a").read_bytes() == b"secret"
 
 
-def test_directory_that_is_planted_just_before_its_creation_is_refused(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    mkdir = os.mkdir
+def test_owner_of_new_files_is_no_stranger(monkeypatch: pytest.MonkeyPatch) -> None:
+    """NFS gives root's files to `nobody`."""
+    create = tempfile.TemporaryFile
 
-    def lose_race(name: str, mode: int, *, dir_fd: int | None) -> None:
-        mkdir("tmp/out")
-        give_away("tmp/out")
-        mkdir(name, mode, dir_fd=dir_fd)
+    def create_squashed(**options: Path) -> IO[bytes]:
+        file = create(dir=options["dir"])
+        os.fchown(file.fileno(), STRANGER, STRANGER)
+        return file
 
-    monkeypatch.setattr(os, "mkdir", lose_race)
-    with pytest.raises(PlantedError):
-        prepare_directory(Path("tmp/out"))
+    monkeypatch.setattr(tempfile, "TemporaryFile", create_squashed)
+    give_away(create_file("tmp/a"), create_directory("tmp/certs"))
+    write("tmp/a")
+    check_directory(Path("tmp/certs"))
 
 
-def test_volume_that_its_owner_has_opened_to_a_container_is_accepted() -> None:
-    give_away("tmp", create_file("tmp/.gitkeep"), create_directory("tmp/n1"))
-    for path in ("tmp", "tmp/n1", "tmp/n2"):
-        prepare_directory(Path(path), 0o700)
-    assert stat.S_IMODE(os.stat("tmp/n2").st_mode) == 0o700
+def test_strangers_directory_on_a_volume_is_used_as_elsewhere() -> None:
+    os.chmod("tmp", 0o777)
+    give_away(create_directory("tmp/certs"), create_file("tmp/certs/a"))
+    check_directory(Path("tmp/certs"))
+    write("tmp/certs/a")
