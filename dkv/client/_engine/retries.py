@@ -882,7 +882,9 @@ class RetryEngine:
 
     def _back_off(self, group: CallGroup, endpoint: int, error: RequestError) -> None:
         self.health.record_retry(group, error.code, self.now_us)
-        if error.retry == "other" or error.code is Code.NO_LEADER:
+        # A follower whose own disk is full rejects writes that the others would accept.
+        may_be_full = error.code is Code.DISK_LOW and not self.nodes.is_leader(endpoint)
+        if error.retry == "other" or error.code is Code.NO_LEADER or may_be_full:
             group.record_failure(endpoint)
             self.nodes.forget_if_leader(endpoint)
         elif error.code is Code.BUSY and not group.is_write:

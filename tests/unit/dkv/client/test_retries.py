@@ -450,6 +450,17 @@ def test_attempts_during_an_election_do_not_count_towards_those_five() -> None:
     assert client.take("put")
 
 
+def test_write_leaves_a_node_whose_disk_is_full() -> None:
+    client = ClientHarness()
+    sent = client.put()
+    for _ in range(2):  # The attempts on the other nodes time out, as during a slow election.
+        client.wait(1_600 * MS)
+        sent = client.take("put")
+    client.reject(sent, Code.DISK_LOW)
+    client.wait(500 * MS)
+    assert client.take("put").endpoint != sent.endpoint
+
+
 def test_session_lost_on_retry_is_uncertain() -> None:
     client = ClientHarness()
     client.put()
