@@ -13,6 +13,7 @@ from dkv_actors.core.messages.entries import EntryKind
 from dkv_actors.core.messages.messages import NextExpiry
 from dkv_actors.core.raft import proposals
 from dkv_actors.core.raft.core import Raft
+from dkv_actors.core.raft.member_health import replication_timeout_us
 from dkv_actors.core.raft.roles import Leader
 
 # While leases exist, the cluster time is written to the log at least this often.
@@ -22,8 +23,8 @@ CLOCK_CHECKPOINT_INTERVAL_MS = 1_000
 class LeaseExpiry:
     """Appends the EXPIRE entries of one term. If one is lost, the next leader appends another.
 
-    Clients cannot renew their leases during an election, or while the leader rejects all writes.
-    Nothing expires for a grace period afterwards.
+    Clients cannot renew their leases during an election, while the leader rejects all writes, or
+    while stalled disks hold up the log. Nothing expires for a grace period afterwards.
     """
 
     def __init__(self, raft: Raft, leader: Leader, admission: WriteAdmission) -> None:
@@ -34,6 +35,8 @@ class LeaseExpiry:
         self._grace_us = max(EXPIRY_GRACE_US, raft.timing.election_us_max)
         self._grace_until_us = raft.now.us + self._grace_us
         self._last_expire_index = 0
+        self._applied_index = raft.state_machine.applied_index
+        self._last_progress_us = raft.now.us
 
     def postpone(self) -> None:
         """Restart the grace period, because clients cannot renew. The cluster time runs on."""
@@ -43,6 +46,8 @@ class LeaseExpiry:
 
     def propose(self, expiry: NextExpiry) -> None:
         """Append an EXPIRE entry if one is due according to the state machine's latest report."""
+        if self._is_log_held_up():
+            self.postpone()
         if not expiry.cluster_time_ms:
             return
         raft = self._raft
@@ -56,6 +61,15 @@ class LeaseExpiry:
             # idle cluster. An election would then set the clock back and so extend every lease.
             # This empty entry records the current time.
             proposals.append_entry(raft, self._leader, EntryKind.NOOP)
+
+    def _is_log_held_up(self) -> bool:
+        """Return whether entries wait and none is applied, so that renewals may be stuck too."""
+        raft = self._raft
+        applied_index = raft.state_machine.applied_index
+        if applied_index > self._applied_index or applied_index >= raft.log.last.index:
+            self._applied_index = applied_index
+            self._last_progress_us = raft.now.us
+        return raft.now.us - self._last_progress_us > replication_timeout_us(raft)
 
     def _is_due(self, expiry: NextExpiry, cluster_time_ms: int) -> bool:
         return (

@@ -164,7 +164,7 @@ PROGRESS = (
         "transfer_outruns_disks",
         "A leader with a hung disk stays, because its successor's disk is slow.",
         _run(workloads.stall_leader, _SLOW_DISKS),
-        (Edit(transfer, "start", "replication_timeout_us(raft)", "raft.timing.election_us_min"),),
+        (Edit(transfer, "start", " + STALL_US", ""),),
     ),
     Mutant(
         "refused_writes_drain_the_queue",

@@ -11,6 +11,7 @@ from dkv._protocol.status import MemberList
 from dkv_actors.core.health import STATE
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import CheckDisk, DiskPressure, StallChanged
+from dkv_actors.core.timing import Timing
 from dkv_services.admin.membership import preview
 from dkv_services.admin.monitoring.health_checks import check_may_stop
 from dkv_services.admin.monitoring.member_list import get_voters
@@ -198,3 +199,14 @@ def test_leader_with_hung_log_hands_over_to_member_that_is_low_on_space() -> Non
     inject_fault(world, leader, "hung log")
     world.submit(leader, "delete", key=b"k")
     world.run_until(lambda: world.leader() not in (None, leader), 4 * SECOND)
+
+
+def test_transfer_to_member_whose_log_hangs_ends_before_a_long_election_timeout() -> None:
+    world = World(seed=1, timing=Timing(SECOND, 8 * SECOND, 16 * SECOND, 16 * SECOND))
+    leader = world.serve()
+    target = min(set(world.names) - {leader})
+    inject_fault(world, target, "hung log")
+    world.open_session(leader)
+    start_us = world.now_us
+    assert world.call_admin(leader, "leader_transfer", name=target) == Code.BAD_LEADER_TRANSFEREE
+    assert world.now_us - start_us < 5 * SECOND

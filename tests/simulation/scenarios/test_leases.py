@@ -94,10 +94,11 @@ def test_stale_leader_does_not_expire_renewed_lease() -> None:
     """
     world = World(3)
     leader = start_with_leased_key(world, 8)
+    world.run(5_500 * MS)
     world.peer_filter = lambda sender, _receiver, msg: (
         sender != leader or type(msg) is not AppendEntries
     )
-    world.run(9 * SECOND)
+    world.run(3_500 * MS)
     assert EntryKind.EXPIRE in [entry.kind for entry in world.nodes[leader].disk.entries.values()]
     world.partition(leader)
     world.run_until(lambda: world.leader() not in (None, leader))
@@ -117,6 +118,18 @@ def test_leases_get_grace_period_after_rejected_renewals() -> None:
     assert execute_op(world, "n1", ("lease_renew", 7)).code == "disk_low"
     world.nodes["n1"].disk.pressure = DiskPressure.NONE
     assert 2.8 < wait_for_expiry(world) < 5
+
+
+@pytest.mark.parametrize("is_leader_stalled", [False, True])
+def test_leases_get_grace_period_after_stall_of_shared_storage(is_leader_stalled: bool) -> None:
+    """A renewal can wait behind other writes until the stall ends."""
+    world = World(seed=1)
+    leader = start_with_leased_key(world, 5)
+    for name, node in world.nodes.items():
+        if name != leader or is_leader_stalled:
+            node.stall_us = 8 * SECOND
+    assert 11 < wait_for_expiry(world) < 13
+    assert world.leader() == leader
 
 
 def test_overloaded_gateway_accepts_renewals() -> None:

@@ -51,10 +51,14 @@ def pre_campaign(raft: Raft) -> None:
     """Ask the voters whether they would elect this node. Called on an election timeout."""
     role = raft.role
     if raft.log_writer.is_writing_vote and role.leader is None:
-        raft.restart_election_timer()
+        # Wait in the same role, so that a candidate keeps its votes.
+        if raft.failover is not None:
+            role.reschedule_election(raft.now.us + raft.failover.retry_interval_us)
+        else:
+            raft.restart_election_timer()
         return
     if raft.log_writer.is_writing_vote or not _may_campaign(raft):
-        raft.become_follower(raft.term)
+        raft.become_follower(raft.term)  # This forgets a silent leader.
         return
     if isinstance(role, Follower) and role.leader is not None:
         silence_ms = (raft.now.us - role.last_contact_us) // MS

@@ -2,17 +2,19 @@
 
 The leader stops accepting proposals, waits until the target has the whole log, and sends it
 TimeoutNow, which makes the target start an election at once. The leader aborts the transfer if the
-target is silent for an election timeout, or does not start its election within one. Unlike in the
-thesis, a target that responds may take longer to catch up, because its disk may just be slow.
+target is silent for an election timeout, reports a stalled log, or does not start its election in
+time. To catch up, the target gets longer than the thesis allows, because its disk may just be slow.
 
 The caller decides when to transfer. Raft does so by itself only after the leader's removal.
 """
 
+from dkv_actors.core.health import LOG
 from dkv_actors.core.messages.messages import Commit, TimeoutNow
 from dkv_actors.core.raft.core import Raft
-from dkv_actors.core.raft.member_health import get_health, replication_timeout_us
+from dkv_actors.core.raft.member_health import get_health
 from dkv_actors.core.raft.progress import Progress
 from dkv_actors.core.raft.roles import Leader
+from dkv_actors.core.timing import STALL_US
 
 
 def start(raft: Raft, leader: Leader, target: str) -> None:
@@ -22,7 +24,7 @@ def start(raft: Raft, leader: Leader, target: str) -> None:
     assert any(voter.name == target for voter in leader.voters), target
     raft.counters.add("transfers_started")
     raft.request_maintenance()
-    leader.transfer.start(target, raft.now.us + replication_timeout_us(raft))
+    leader.transfer.start(target, raft.now.us + raft.timing.election_us_min + STALL_US)
 
 
 def advance(raft: Raft, leader: Leader) -> None:
@@ -32,7 +34,7 @@ def advance(raft: Raft, leader: Leader) -> None:
     """
     transfer = leader.transfer
     progress = leader.progress.get(transfer.target)
-    if progress is None or _is_silent(raft, progress) or raft.now.us >= transfer.deadline_us:
+    if progress is None or _has_failed(raft, progress) or raft.now.us >= transfer.deadline_us:
         raft.counters.add("transfers_aborted")
         transfer.abort()
     elif not transfer.timeout_now_sent and progress.match_index == raft.log.last.index:
@@ -81,6 +83,10 @@ def healthy_targets(raft: Raft, leader: Leader) -> list[str]:
     """Return the `eligible_targets` that have no `target_problem`, best target first."""
     targets = eligible_targets(raft, leader)
     return [name for name in targets if not target_problem(raft, leader, name)]
+
+
+def _has_failed(raft: Raft, target: Progress) -> bool:
+    return _is_silent(raft, target) or target.status.stalled_component == LOG
 
 
 def _is_silent(raft: Raft, progress: Progress) -> bool:

@@ -5,7 +5,6 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any, NamedTuple, Self, TypeVar
 
-from dkv._errors import Code, RequestError
 from dkv._limits import KIB, MS, SECOND, RequestLimits
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
@@ -116,6 +115,11 @@ class Conditions(NamedTuple):
     def disk_delay_us(self) -> int:
         """The longest that the disks can delay a write."""
         return _SYNCS_PER_WRITE * max((max(*log, *state) for log, state in self.disks), default=0)
+
+    @property
+    def max_sends(self) -> int:
+        """How often a payload may be sent. A client leaves a node whose disk lags behind."""
+        return 2 if len(set(self.disks)) > 1 else 1
 
     @property
     def timing(self) -> Timing:
@@ -234,9 +238,10 @@ class Cluster:
         """
         world = self.world
         members = {self.leader, *self.followers}
-        start_us = world.now_us
-        write = self.client.start(self._write_until_accepted())
-        world.run_until(lambda: write.done() or world.now_us > start_us + within_us, _PATIENCE_US)
+        end_us = world.now_us + within_us
+        world.run_until(lambda: bool(world.leader()) or world.now_us > end_us, _PATIENCE_US)
+        write = self.client.start(self.client.kv.delete("after the election"))
+        world.run_until(lambda: write.done() or world.now_us > end_us, _PATIENCE_US)
         new_terms = max(world.nodes[name].raft.term for name in world.running()) - self._term
         self.require(write.done(), f"no write for {within_us / SECOND} s and {new_terms} terms")
         write.result()
@@ -245,15 +250,6 @@ class Cluster:
         self.followers = sorted(members - {self.leader})
         self._term = world.nodes[self.leader].raft.term
         self._start_bystander()
-
-    async def _write_until_accepted(self) -> None:
-        while True:
-            try:
-                await self.client.kv.delete("after the election")
-                return
-            except RequestError as error:
-                # While there is no leader, a member with a full disk has the last word.
-                self.require(error.code is Code.DISK_LOW, f"the write failed: {error}")
 
     def require(self, condition: object, problem: str) -> None:
         __tracebackhide__ = True
@@ -270,7 +266,7 @@ class Cluster:
         seconds = (self.world.now_us - self._traffic_start_us) / SECOND
         overhead = seconds * _OVERHEAD_BYTES_PER_S * self.conditions.size
         self.require(
-            self.world.sent_bytes <= 1.25 * needed_bytes + overhead,
+            self.world.sent_bytes <= 1.25 * needed_bytes * self.conditions.max_sends + overhead,
             f"the members sent {self.world.sent_bytes:,} bytes instead of {needed_bytes:,}",
         )
 

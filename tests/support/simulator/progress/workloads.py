@@ -85,7 +85,8 @@ def bulk_read(conditions: Conditions) -> None:
         reader.run(_gather(read, count))
         cluster.world.run(10 * SECOND)
         received_bytes = reader.engine.received_bytes
-        cluster.require(received_bytes < 1.1 * count * MIB, f"{received_bytes:,} bytes were read")
+        limit_bytes = 1.1 * count * MIB * conditions.max_sends
+        cluster.require(received_bytes < limit_bytes, f"{received_bytes:,} bytes were read")
 
 
 def slow_backup(conditions: Conditions) -> None:
@@ -129,6 +130,7 @@ def lone_renewals(conditions: Conditions) -> None:
         renewal_us = measure_us(lambda: kv.lease_renew(lease))
         # A renewal that joins the crowd's is delayed by no more than it takes itself.
         limit_us = (2 if crowd_size else 1.1) * put_us + 5 * MS
+        limit_us += conditions.disk_delay_us / 4  # Slow disks make the two averages vary.
         cluster.require(renewal_us <= limit_us, f"renewal: {renewal_us} µs, put: {put_us} µs")
 
         log = world.nodes[cluster.leader].raft.log
