@@ -20,7 +20,7 @@ from dkv._ids import (
     parse_address,
     split_addresses,
 )
-from dkv._limits import DEFAULT_REQUEST_TTL_MS, MIB
+from dkv._limits import MIB
 from dkv._security.errors import CertificateError
 from dkv_actors.runtime.etcd_port.supervisor import ChildSpec
 from dkv_actors.runtime.etcd_port.version import check_version
@@ -70,8 +70,7 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
         advertised=_parse_advertised_urls(params["advertise_etcd"]),
         version=check_version(params["etcd_version"]),
         memory_bytes=_check_memory_limit(params["etcd_memory_max"]),
-        # As in etcd, a request may also wait for two election timeouts.
-        request_timeout_s=(DEFAULT_REQUEST_TTL_MS + 2 * params["election_timeout_ms"]) / 1_000,
+        election_timeout_s=params["election_timeout_ms"] / 1_000,
     )
 
     def encode_config(credentials: NodeCredentials) -> bytes:

@@ -76,7 +76,7 @@ class EtcdCall:
             The operation's result and the store's revision.
 
         Raises:
-            EtcdError: The operation needs a leader and there is none.
+            EtcdError: The operation needs a leader, and the node is cut off.
             RequestError: The request failed.
         """
         if not (self.node.has_leader and self.node.is_initialized):
@@ -125,10 +125,11 @@ class EtcdCall:
             needs_leader: False for a request that the node can serve from its own state.
 
         Raises:
-            EtcdError: The request needs a leader, and there is none.
+            EtcdError: The request needs a leader, and the node is cut off.
         """
         node = self.node
-        if needs_leader and not node.has_leader:
+        # A write that waits here, and not in the node, is known to have had no effect if it fails.
+        if needs_leader and not await node.wait_for_leader():
             raise no_leader()
         if not node.is_initialized and node.has_leader:
             await node.initialize()

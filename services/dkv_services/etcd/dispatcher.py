@@ -2,7 +2,7 @@
 
 The dispatcher authenticates the caller from the headers before it reads the request, and then runs
 the handler. It aborts a call when the deadline passes, the call is evicted for exceeding a memory
-limit (see `memory`), its credential becomes invalid, the leader is lost, or the process shuts
+limit (see `memory`), its credential becomes invalid, the node is cut off, or the process shuts
 down.
 """
 
@@ -151,7 +151,7 @@ class _RunningCall:
     Attributes:
         deadline: Surrounds all of the call's work. Every abort makes it expire.
         abort_error: Why the call was aborted before its deadline, or None.
-        needs_leader: Whether the call is aborted with "no leader" when the leader is lost.
+        needs_leader: Whether the call is aborted with "no leader" when the node is cut off.
     """
 
     __slots__ = ("abort_error", "account", "deadline", "metadata", "method", "needs_leader")
@@ -263,10 +263,11 @@ class Dispatcher:
         earlier, in order to answer status requests and serializable reads. It must therefore fail
         such streams with a different error, which makes clients retry.
 
-        The same applies if the node does have a leader. The call then failed only because the node
-        is still catching up with that leader.
+        The same applies if the node is not cut off. The call then failed only because the node is
+        still electing its leader, or catching up with it.
         """
-        return method.streams_responses and (self.node.awaits_first_leader or self.node.has_leader)
+        node = self.node
+        return method.streams_responses and (node.awaits_first_leader or not node.is_cut_off)
 
     async def _run(self, running: _RunningCall, exchange: Exchange) -> None:
         metadata = running.metadata
@@ -298,7 +299,7 @@ class Dispatcher:
         # Do not reject a stream here if the client will retry it. Some clients reopen a stream
         # without any backoff, so an immediate error would cause a busy loop. The stream's handler
         # reports the error after a delay instead.
-        if metadata.needs_leader and not (self.node.has_leader or self._is_stream_to_retry(method)):
+        if metadata.needs_leader and self.node.is_cut_off and not self._is_stream_to_retry(method):
             raise no_leader()
 
     async def _authenticate(self, running: _RunningCall) -> EtcdCaller:
@@ -366,7 +367,7 @@ class Dispatcher:
         return size
 
     async def abort_calls_without_leader(self) -> None:
-        """Abort reads and streams whenever the node has no leader. Runs until cancelled.
+        """Abort reads and streams whenever the node is cut off. Runs until cancelled.
 
         A watch is aborted even if its client does not require a leader, because on a partitioned
         node it would silently stop receiving events.
@@ -376,7 +377,7 @@ class Dispatcher:
         Unless it has asked to require a leader, it gets a different message and resumes the watch.
         """
         while True:
-            await self.node.wait_until_leaderless()
+            await self.node.wait_until_cut_off()
             for running in self._running:
                 if running.needs_leader:
                     running.abort(no_leader())

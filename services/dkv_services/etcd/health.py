@@ -137,8 +137,8 @@ class HealthEndpoints:
             # The message may contain addresses, which unauthenticated clients should not see.
             return error.code.name.lower()
         # The leader may have been lost and replaced while the read was waiting. This process only
-        # learns of the new leader when it next polls the node, and rejects calls until then. So a
-        # successful read is not enough to report that it is ready.
+        # learns of the new leader when it next polls the node, and holds calls back until then. So
+        # a successful read is not enough to report that it is ready.
         return "" if self._node.has_leader else "no leader"
 
 

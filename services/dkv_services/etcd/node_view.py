@@ -20,8 +20,12 @@ from dkv_services.etcd.settings import PortSettings
 T = TypeVar("T")
 
 _POLL_INTERVAL_S = 0.2
-# Longer than a typical election. Calls wait meanwhile, so clients do not notice most failovers.
+# Longer than a typical election, so that health checks do not notice most failovers.
 _LEADERLESS_GRACE_S = 0.6
+# Calls and streams wait this long after the last contact with a leader. A network outage of 2 s
+# lasts over 3 s for the node, because TCP backs off. But the holder of a 10 s lease, who renews it
+# every 3.3 s, must still have time to move to another node.
+CUT_OFF_S = 4.0
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +40,9 @@ class NodeView:
         poll_count: How many times `cluster_info` has been fetched.
         abandoned_bytes: The size of the requests that ended without an answer since then. If the
             node has stopped reading its sockets, they pile up in libzmq, outside of any account.
-        has_leader: False once the node has had no leader for a grace period.
+        has_leader: False once the node has had no leader for longer than a typical election.
+            Health checks then fail, and new requests wait in `wait_for_leader`.
+        is_cut_off: Whether that has lasted so long that clients should use another node.
         is_initialized: Whether `initialize` has completed.
         awaits_first_leader: Whether polling has not yet seen any leader.
     """
@@ -51,12 +57,13 @@ class NodeView:
         self.abandoned_bytes = 0
         self._cluster_info: ClusterInfo | None = None
         self.has_leader = True
+        self.is_cut_off = False
         self.is_initialized = False
         self.awaits_first_leader = False
         self._cluster_id = 0
         self._member_id = 0
         self._term = 0
-        self._leaderless = asyncio.Event()
+        self._leadership_changed = asyncio.Event()
         self._initialize_lock = asyncio.Lock()
         self._singletons: dict[object, object] = {}
 
@@ -120,6 +127,7 @@ class NodeView:
         leader_seen_s = clock()
         self.awaits_first_leader = True
         while True:
+            previous = self.has_leader, self.is_cut_off
             try:
                 await self._refresh()
             except RequestError as error:
@@ -131,15 +139,24 @@ class NodeView:
                     leader_seen_s = clock()
                     self.awaits_first_leader = False
                 self.has_leader = clock() - leader_seen_s < _LEADERLESS_GRACE_S
-            if self.has_leader:
-                self._leaderless.clear()
-            else:
-                self._leaderless.set()
+            # The node names its leader for at least an election timeout after their last contact.
+            silence_s = clock() - leader_seen_s + self.settings.election_timeout_s
+            self.is_cut_off = not self.has_leader and silence_s >= CUT_OFF_S
+            if (self.has_leader, self.is_cut_off) != previous:
+                self._leadership_changed.set()
+                self._leadership_changed = asyncio.Event()
             await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def wait_until_leaderless(self) -> None:
-        """Wait until `has_leader` is False."""
-        await self._leaderless.wait()
+    async def wait_for_leader(self) -> bool:
+        """Wait until the node has a leader or is cut off, and return whether it has a leader."""
+        while not (self.has_leader or self.is_cut_off):
+            await self._leadership_changed.wait()
+        return self.has_leader
+
+    async def wait_until_cut_off(self) -> None:
+        """Wait until `is_cut_off` is True."""
+        while not self.is_cut_off:
+            await self._leadership_changed.wait()
 
     async def initialize(self) -> None:
         """Fetch the cluster ID, unless an earlier call has done so.

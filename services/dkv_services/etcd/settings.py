@@ -10,7 +10,8 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from dkv._ids import Address
-from dkv._limits import DEFAULT_REQUEST_TTL_MS
+from dkv._limits import DEFAULT_REQUEST_TTL_MS, SECOND
+from dkv_actors.core.timing import Timing
 from dkv_actors.runtime.etcd_port.version import DEFAULT_VERSION
 from dkv_services.etcd.limits import ETCD_DEFAULT_MEMORY_BYTES
 
@@ -43,7 +44,7 @@ class PortSettings(NamedTuple):
         version: The etcd version to report to clients.
         data_dir: The node's data directory, where snapshots are built.
         memory_bytes: The memory for all users' requests, responses and events.
-        request_timeout_s: How long a request to the node may take if its call sets no deadline.
+        election_timeout_s: The node's --election-timeout-ms.
     """
 
     node: str
@@ -61,7 +62,13 @@ class PortSettings(NamedTuple):
     version: str = DEFAULT_VERSION
     data_dir: str = ""
     memory_bytes: int = ETCD_DEFAULT_MEMORY_BYTES
-    request_timeout_s: float = DEFAULT_REQUEST_TTL_MS / 1_000
+    election_timeout_s: float = Timing().election_us_min / SECOND
+
+    @property
+    def request_timeout_s(self) -> float:
+        """How long a request to the node may take if its call sets no deadline."""
+        # As in etcd, a request may also wait for two election timeouts.
+        return DEFAULT_REQUEST_TTL_MS / 1_000 + 2 * self.election_timeout_s
 
     def __repr__(self) -> str:
         return f"<PortSettings of {self.node} at {self.listen}>"  # Omits the keys.

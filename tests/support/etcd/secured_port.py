@@ -74,14 +74,14 @@ class SecuredPort:
 
     def __init__(self, node: NodeView) -> None:
         self.node = node
-        self._dispatcher = Dispatcher(node)
+        self._dispatcher = node.singleton(Dispatcher)
         self.open_calls = list[OpenCall]()
 
     async def __call__(
         self, common_name: str, method: str, /, token: str = "", **request: Any
     ) -> Any:
         """Return a call's first response. An empty `common_name` means no certificate."""
-        call = self._start(common_name, method, token).request_with(**request)
+        call = self.start(common_name, method, token).request_with(**request)
         try:
             return await call.response()
         finally:
@@ -89,14 +89,18 @@ class SecuredPort:
 
     async def begin(self, common_name: str, method: str, token: str = "") -> OpenCall:
         """Send only the headers of a call, and wait until the port has accepted them."""
-        call = self._start(common_name, method, token)
-        self.open_calls.append(call)
+        call = self.start(common_name, method, token)
         await call.is_authenticated.wait()
         return call
 
-    def _start(self, common_name: str, method: str, token: str) -> OpenCall:
+    def start(
+        self, common_name: str, method: str, token: str = "", *, needs_leader: bool = False
+    ) -> OpenCall:
+        """Send only the headers of a call."""
         connection = connect(common_name, self._dispatcher.budgets)
-        return OpenCall(self._dispatcher, method, CallMetadata(connection, token, "", None, False))
+        metadata = CallMetadata(connection, token, "", None, needs_leader)
+        self.open_calls.append(OpenCall(self._dispatcher, method, metadata))
+        return self.open_calls[-1]
 
     async def enable_auth(self, common_name: str = "") -> None:
         await self(common_name, "Auth.UserAdd", name="root")

@@ -36,7 +36,7 @@ from dkv_services.etcd.errors import (
     permission_denied,
 )
 from dkv_services.etcd.limits import ETCD_MAX_CONNECTIONS
-from dkv_services.etcd.node_view import NodeView
+from dkv_services.etcd.node_view import CUT_OFF_S, NodeView
 from dkv_services.etcd.proto.methods import METHODS
 from dkv_services.etcd.scheduler import create_shared_task
 from dkv_services.etcd.transport.connection import EtcdConnection
@@ -56,7 +56,7 @@ _STREAMS = frozenset(method.name for method in METHODS.values() if method.stream
 LONG_LIVED_METHODS = _STREAMS | {"Lock.Lock", "Election.Campaign"}
 _LONG_POLL_S = 20
 _RETRY_S = 0.2
-_READ_TIMEOUT_S = 1.5  # Clients must learn within two seconds that there is no leader.
+_READ_TIMEOUT_S = 1.5  # Without a leader, a login must succeed within etcdctl's two seconds.
 _IDLE_S = 60  # A per-user client is closed after one to two such intervals without a call.
 # Verifying a credential again keeps a token from expiring, and notices changes of the members.
 _REUSE_S = 1.0
@@ -96,7 +96,7 @@ class Authenticator:
         self._version = 0  # The version of `_access`; 0 before the first read.
         self._refresh_lock = asyncio.Lock()
         # A refresh that has not contacted the node yet, so new callers can still share it.
-        self._pending_refresh: asyncio.Task[None] | None = None
+        self._pending_refresh: asyncio.Task[bool] | None = None
         self._tokens = Tokens()
         self._passwords = PasswordChecker()
         self.clients = UserClients(node.kv)
@@ -152,7 +152,7 @@ class Authenticator:
         """
         if not await self.is_enabled():
             raise EtcdError(FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
-        await self.refresh()
+        is_current = await self.refresh()
         user = self._access.users.get(name)
         login = Login(host, name, attempts)
         if user is None:
@@ -160,6 +160,8 @@ class Authenticator:
             await self._passwords.verify(password, "", login)
         elif token := await self._issue_token(user, password, login):
             return token
+        if not is_current and await self._refresh_from_leader():
+            return await self.log_in(name, password, host, attempts)
         # Do not log an unknown name: it may be a password typed into the wrong field.
         logged_name = name if user else "an unknown user"
         logger.warning("authentication failed for %s from %s", logged_name, host)
@@ -296,7 +298,10 @@ class Authenticator:
             raise _no_user()
         if credential := self._verify_credential(token, certificate):
             return credential
-        await self.refresh()  # The user or password may be newer than the port's copy.
+        if self.allows_anonymous:
+            await self.refresh()  # `auth enable` may be newer than the port's copy.
+        else:
+            await self._refresh_from_leader()  # So may the user or password.
         if credential := self._verify_credential(token, certificate):
             return credential
         if self.allows_anonymous:
@@ -410,10 +415,23 @@ class Authenticator:
             await asyncio.sleep(_IDLE_S)
             self.clients.close_idle()
 
-    async def refresh(self) -> None:
+    async def _refresh_from_leader(self) -> bool:
+        """Like `refresh`, but wait out a short outage. Call this before rejecting a credential."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CUT_OFF_S):
+                while not await self.refresh():
+                    if not await self._node.wait_for_leader():
+                        return False
+                return True
+        return False
+
+    async def refresh(self) -> bool:
         """Load all committed changes to users, or the node's local state if there is no leader.
 
         Concurrent callers share a read, so a flood of bad tokens causes one request at a time.
+
+        Returns:
+            Whether a leader has confirmed that the rules are current.
         """
         if self._pending_refresh is None:
             self._pending_refresh = create_shared_task(self._read_if_changed())
@@ -421,18 +439,18 @@ class Authenticator:
             self._pending_refresh.add_done_callback(
                 lambda task: task.cancelled() or task.exception()
             )
-        await asyncio.shield(self._pending_refresh)
+        return await asyncio.shield(self._pending_refresh)
 
-    async def _read_if_changed(self) -> None:
+    async def _read_if_changed(self) -> bool:
         async with self._refresh_lock:
             self._pending_refresh = None
-            has_changed = True
+            version = None
             if self._node.has_leader:
                 with suppress(RequestError):
                     version, _cursor = await self._watch_access()
-                    has_changed = version != self._version
-            if has_changed:
+            if version != self._version:
                 await self._read()
+            return version is not None
 
     async def _watch_access(self, cursor: bytes = b"") -> tuple[int, bytes]:
         """Return the version of the cluster's permissions, and the cursor for the next call.

@@ -76,6 +76,7 @@ async def test_health_check_needs_no_user(port: PortFixture) -> None:
         await port.kv.execute(ops.AccessRevoke("stolen", serial=1_000, until=2**40))
         assert await expect_error(etcd("stolen", "Maintenance.Status")) == DENIED
         etcd.node.has_leader = False
+        etcd.node.is_cut_off = True
         error = await expect_error(etcd("probe", "KV.Range", key=b"health"))
         assert error.message == no_leader().message
 

@@ -43,7 +43,7 @@ async def test_linearizable_read_fails_when_leader_is_lost(port: PortFixture) ->
         start("KV.Range", pb.RangeRequest(key=b"k", serializable=True)),
         start("KV.Put", pb.PutRequest(key=b"k")),  # May still be applied, so it must not fail.
     ]
-    port.node._leaderless.set()
+    port.node.is_cut_off = True
     abort_task = asyncio.create_task(dispatcher.abort_calls_without_leader())
     assert await expect_error(read) == (UNAVAILABLE, "etcdserver: no leader")
     port.cluster.reconnect(port.node.kv)
@@ -87,7 +87,7 @@ async def test_stream_errors_are_retryable_until_first_leader(port: PortFixture)
     leaderless = replace(node.cluster_info, leader="")
 
     async def collect_stream_errors() -> set[tuple[int, str]]:
-        await node.wait_until_leaderless()
+        await node.wait_until_cut_off()
         requests = {
             "Watch.Watch": pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")),
             "Lease.LeaseKeepAlive": pb.LeaseKeepAliveRequest(ID=1),
@@ -101,7 +101,10 @@ async def test_stream_errors_are_retryable_until_first_leader(port: PortFixture)
     with (
         patch.object(node.kv, "members", return_value=leaderless) as members,
         patch.multiple(
-            "dkv_services.etcd.node_view", _LEADERLESS_GRACE_S=0.02, _POLL_INTERVAL_S=0.01
+            "dkv_services.etcd.node_view",
+            _LEADERLESS_GRACE_S=0.02,
+            _POLL_INTERVAL_S=0.01,
+            CUT_OFF_S=0,
         ),
     ):
         poll_task = asyncio.create_task(node.poll_forever())

@@ -23,7 +23,7 @@ async def test_concurrent_probes_share_one_check_that_no_client_can_cancel(
 
 
 @with_port
-async def test_a_port_that_still_rejects_calls_is_unhealthy(port: PortFixture) -> None:
+async def test_a_port_that_still_holds_calls_back_is_unhealthy(port: PortFixture) -> None:
     probe = asyncio.create_task(HealthEndpoints(port.node).respond("/health", ProbeQuery.parse("")))
     await asyncio.sleep(0)  # the probe starts its checks
     await asyncio.sleep(0)  # the checks send their requests

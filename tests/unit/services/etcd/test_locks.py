@@ -341,7 +341,7 @@ async def test_late_cleanup_does_not_release_lock_of_retried_call(port: PortFixt
 @with_port
 async def test_a_deadline_during_the_put_leaves_no_key(port: PortFixture) -> None:
     await leases.grant(port.call, pb.LeaseGrantRequest(ID=1, TTL=60))
-    port.node.settings = port.node.settings._replace(request_timeout_s=30)
+    port.node.settings = port.node.settings._replace(election_timeout_s=15)
     call = EtcdCall(port.node, port.node.kv, timeout=0.05)
     port.cluster.lose_responses(10**6)
     task = asyncio.create_task(locks.lock(call, pb.LockRequest(name=b"a", lease=1)))

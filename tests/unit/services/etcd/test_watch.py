@@ -516,6 +516,7 @@ async def test_watches_are_limited_per_stream_per_user_and_in_total(port: WatchF
 @with_watch_port
 async def test_watch_creation_fails_without_leader(port: WatchFixture) -> None:
     port.node.has_leader = False
+    port.node.is_cut_off = True
     with pytest.raises(EtcdError, match=r"^etcdserver: no leader; restart the watch$"):
         await port.stream().create(b"k")
 
