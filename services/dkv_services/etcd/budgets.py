@@ -2,7 +2,7 @@
 
 Each connection and each call has a `ResourceAccount`, to which it charges the memory that it keeps.
 All users share one `MemoryPool` of --etcd-memory-max bytes (memory.py). Unauthenticated connections
-have a separate pool, so they cannot take memory from users.
+and calls have a separate pool, so they cannot take memory from users.
 
 Every user also has a `Budget`, and all unauthenticated connections share another. If the port does
 not require authentication, its anonymous callers count as one user. A budget covers:
@@ -143,7 +143,7 @@ class ResourceAccount(MemoryAccount):
     Args:
         budget: The budget to charge, until `move_to` is called.
         on_evict: Called with the reason for an eviction. Must close the connection or call.
-        client: The call's connection.
+        client: The account of the call's connection.
     """
 
     __slots__ = ("budget", "run_queue")
@@ -155,9 +155,9 @@ class ResourceAccount(MemoryAccount):
         self.budget = budget
         self.run_queue = budget.run_queue
 
-    def move_to(self, budget: Budget) -> None:
-        """Transfer the account's current and future charges to another budget."""
-        if budget is not self.budget and not self.is_closed:
+    def move_to(self, budget: Budget, pool: MemoryPool | None = None) -> None:
+        """Transfer the account to another budget, and its memory to `pool` or the budget's."""
+        if not self.is_closed:
             self.budget = budget
             self.run_queue = budget.run_queue
-            self.move_to_pool(budget.memory)
+            self.move_to_pool(pool or budget.memory)

@@ -18,7 +18,7 @@ from dkv_services.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, RequestKind, 
 from dkv_services.etcd.errors import no_leader
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb
-from dkv_services.etcd.transport.connection import EtcdConnection
+from dkv_services.etcd.transport.call_memory import CallMemory
 
 _LEADERLESS_OPERATIONS = (ops.Members, ops.Status)
 _UNANSWERED_CODES = (Code.TIMEOUT, Code.CONNECTION_LOST)
@@ -35,15 +35,15 @@ class EtcdCall:
         authority: The HOST:PORT that the caller connected to, from the request headers.
         timeout: Timeout in seconds for each request to the node.
         account: Where the handler charges the memory that it keeps (see `budgets`).
-        connection: The caller's connection.
+        memory: What the transport holds for the call.
         request_bytes: The size of a unary call's request.
     """
 
     __slots__ = (
         "account",
         "authority",
-        "connection",
         "kv",
+        "memory",
         "node",
         "request_bytes",
         "timeout",
@@ -58,7 +58,7 @@ class EtcdCall:
         authority: str = "",
         timeout: float = 5.0,
         account: ResourceAccount | None = None,
-        connection: EtcdConnection | None = None,
+        memory: CallMemory | None = None,
     ) -> None:
         self.node = node
         self.kv = kv
@@ -66,7 +66,7 @@ class EtcdCall:
         self.authority = authority
         self.timeout = timeout
         self.account = account or ResourceAccount(node.singleton(Budgets).for_user(user))
-        self.connection = connection
+        self.memory = memory
         self.request_bytes = 0
 
     async def execute(self, op: ops.Operation | TxnBody) -> Response:

@@ -10,16 +10,17 @@ import asyncio
 import re
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Mapping
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing, nullcontext, suppress
 from dataclasses import dataclass, field
 from time import monotonic
 from typing import Protocol, TypeVar
 
 from google.protobuf.message import Message
 
+from dkv._ids import NOBODY
 from dkv._limits import MAX_REQUEST_TTL_MS
 from dkv.client import RequestError
-from dkv_services.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
+from dkv_services.etcd.auth.authenticator import LONG_LIVED_METHODS, PUBLIC_METHODS, Authenticator
 from dkv_services.etcd.auth.caller import EtcdCaller
 from dkv_services.etcd.auth.caller_client import CallerClient
 from dkv_services.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, ResourceAccount
@@ -50,12 +51,15 @@ from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import Method
 from dkv_services.etcd.proto.reflection import estimate_message_bytes
 from dkv_services.etcd.scheduler import TASK_OWNER
-from dkv_services.etcd.transport.connection import EtcdConnection
+from dkv_services.etcd.transport.call_memory import CallMemory
+from dkv_services.etcd.transport.connection import EtcdConnection, EtcdConnections
 from dkv_services.etcd.transport.response_body import ResponseBody
 
 T = TypeVar("T")
 
 _LEADER_CHECK_INTERVAL_S = 0.5
+_EXPIRY_CHECK_INTERVAL_S = 10
+_ABORT_S = 1  # Time for the calls that a change of the access rules aborts to send their errors.
 _EVENT_STREAMS = ("Watch.Watch", "Election.Observe")
 # A read has no effect, so it can safely be aborted with "no leader". The same error would be
 # misleading for a write in flight, which may still be applied.
@@ -72,21 +76,26 @@ _UNITS_S = {"H": 3_600, "M": 60, "S": 1, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 
 @dataclass(slots=True)
 class CallMetadata:
-    """A call's connection and parsed headers.
+    """A call's memory and parsed headers.
 
     Attributes:
-        connection: The connection on which the call arrived.
+        memory: What the transport holds for the call.
         token: The auth token, or "".
         authority: The HOST:PORT that the client connected to.
         timeout: Seconds until the deadline, or None for no deadline.
         needs_leader: Whether the call fails without a leader, as with etcd's `WithRequireLeader`.
     """
 
-    connection: EtcdConnection
+    memory: CallMemory
     token: str = field(repr=False)
     authority: str
     timeout: float | None
     needs_leader: bool
+
+    @property
+    def connection(self) -> EtcdConnection:
+        """The connection on which the call arrived."""
+        return self.memory.connection
 
 
 class Exchange(Protocol):
@@ -114,9 +123,7 @@ def is_browser_request(headers: Mapping[str, str]) -> bool:
     return "origin" in headers or "sec-fetch-site" in headers
 
 
-def parse_metadata(
-    connection: EtcdConnection, method: Method, headers: Mapping[str, str]
-) -> CallMetadata:
+def parse_metadata(memory: CallMemory, method: Method, headers: Mapping[str, str]) -> CallMetadata:
     """Parse the headers of a gRPC or JSON call.
 
     Raises:
@@ -142,7 +149,7 @@ def parse_metadata(
         or headers.get("grpc-metadata-token", "")
     )
     authority = headers.get(":authority") or headers.get("host", "")
-    return CallMetadata(connection, token, authority, timeout, needs_leader)
+    return CallMetadata(memory, token, authority, timeout, needs_leader)
 
 
 class _RunningCall:
@@ -159,8 +166,8 @@ class _RunningCall:
     def __init__(self, method: Method, metadata: CallMetadata) -> None:
         self.method = method
         self.metadata = metadata
-        connection = metadata.connection
-        self.account = ResourceAccount(connection.account.budget, self._evict, connection)
+        client = metadata.connection.account
+        self.account = ResourceAccount(client.budget, self._evict, client)
         self.deadline = asyncio.timeout(metadata.timeout)
         self.abort_error: EtcdError | None = None
         self.needs_leader = metadata.needs_leader and (
@@ -192,7 +199,10 @@ class _RunningCall:
 
 
 class Dispatcher:
-    """Runs the port's calls. `abort_calls_without_leader` must run as a background task."""
+    """Runs the port's calls.
+
+    `abort_calls_without_leader` and `unassign_invalid_callers` must run as background tasks.
+    """
 
     def __init__(self, node: NodeView) -> None:
         self.node = node
@@ -287,7 +297,7 @@ class Dispatcher:
                 metadata.authority,
                 timeout_s,
                 running.account,
-                connection,
+                metadata.memory,
             )
             await self._handle(running, call, exchange)
 
@@ -305,14 +315,21 @@ class Dispatcher:
     async def _authenticate(self, running: _RunningCall) -> EtcdCaller:
         """Identify the caller, and charge the call and its connection to the caller's budget."""
         name = running.method.name
-        connection = running.metadata.connection
-        caller = await self._authenticator.authenticate(name, running.metadata.token, connection)
-        # If anonymous calls are allowed, they share the budget of the empty user name.
-        if caller.user or (
-            self._authenticator.allows_anonymous and not connection.account.budget.user
-        ):
-            connection.assign(self.budgets.for_user(caller.user))
-        running.account.move_to(connection.account.budget)
+        token = running.metadata.token
+        memory = running.metadata.memory
+        connection = memory.connection
+        caller = await self._authenticator.authenticate(name, token, connection)
+        # A public method needs no credential, but one that it carries protects it from floods.
+        payer = caller
+        if name in PUBLIC_METHODS:
+            payer = self._authenticator.recognize(token, connection) or caller
+        if payer.user not in ("", NOBODY):
+            memory.assign(payer, self.budgets.for_user(payer.user))
+        elif self._authenticator.allows_anonymous:
+            # Anonymous calls share the budget of the empty user name.
+            memory.assign(payer, self.budgets.for_user(connection.account.budget.user or ""))
+        memory.settle()
+        running.account.move_to(connection.account.budget, memory.pool)
         # Lease renewals are scheduled first and evicted last.
         running.account.is_urgent = name == _KEEP_ALIVE_METHOD
         return caller
@@ -386,6 +403,25 @@ class Dispatcher:
                         EtcdError(UNAVAILABLE, "etcdserver: no leader; restart the watch")
                     )
             await asyncio.sleep(_LEADER_CHECK_INTERVAL_S)
+
+    async def unassign_invalid_callers(self, connections: EtcdConnections) -> None:
+        """Take the users' memory from credentials that expire or are revoked, until cancelled."""
+        authenticator = self._authenticator
+        rules_changed = asyncio.Event()
+        authenticator.listeners.add(rules_changed.set)
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_EXPIRY_CHECK_INTERVAL_S):
+                    await rules_changed.wait()
+            await asyncio.sleep(_ABORT_S)
+            rules_changed.clear()
+            if authenticator.allows_anonymous:
+                continue
+            for running in self._running:
+                caller = running.metadata.memory.caller
+                if caller and running.method.name in LONG_LIVED_METHODS:
+                    authenticator.record_use(caller)
+            connections.unassign_invalid(authenticator.proves_user)
 
     async def stop(self, wait_timeout_s: float) -> None:
         """Reject new calls and abort streams. Unary calls get `wait_timeout_s` to finish."""

@@ -92,6 +92,7 @@ async def _serve(settings: PortSettings) -> int:
             group.create_task(node.poll_forever()),
             group.create_task(node.singleton(Authenticator).run()),
             group.create_task(dispatcher.abort_calls_without_leader()),
+            group.create_task(dispatcher.unassign_invalid_callers(server.connections)),
             group.create_task(dispatcher.budgets.clean_up_forever()),
             group.create_task(send_heartbeats(node.call_stats)),
             group.create_task(monitor_certificates(tls, server.connections)),

@@ -5,6 +5,7 @@ implements the rule that is stated in docs/decisions/etcd-port.md, "One rule for
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from time import monotonic
@@ -50,7 +51,7 @@ class MemoryAccount:
     Args:
         pool: The pool to charge.
         on_evict: Called with the reason for an eviction. Must free what the account held.
-        client: Identifies the connection. Waiting calls of different connections take turns.
+        client: The account of a call's connection. Calls of different connections take turns.
 
     Attributes:
         calls: For a connection, the number of running calls that its eviction would abort.
@@ -437,14 +438,19 @@ class MemoryPool:
 
 
 class UnauthenticatedPool(MemoryPool):
-    """The memory of unauthenticated connections, of which the oldest are evicted first."""
+    """The memory of unauthenticated connections and calls. The oldest are evicted first."""
 
     _FULL = _SLOW = "unauthenticated clients exceeded their memory limit"
 
-    def _eviction_priority(self, account: MemoryAccount) -> tuple[bool, float]:
+    def _rank(self, accounts: Iterable[MemoryAccount]) -> list[MemoryAccount]:
+        """Put the connections that hold more than a login needs first, and their calls."""
         # If the largest always went first, an attacker could fill the pool with tiny connections.
         # Every real login would then be the largest account, and be evicted.
-        return account.used_bytes > _LOGIN_BYTES, 0
+        accounts = list(accounts)
+        totals = Counter[object]()
+        for account in accounts:
+            totals[account.client or account] += account.used_bytes
+        return sorted(accounts, key=lambda one: totals[one.client or one] <= _LOGIN_BYTES)
 
 
 @contextmanager

@@ -21,7 +21,8 @@ from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.port_client import PortClient
 from dkv_services.etcd.scheduler import FairLoop
 from dkv_services.etcd.settings import PortSettings
-from dkv_services.etcd.transport.connection import EtcdConnections
+from dkv_services.etcd.transport.call_memory import CallMemory
+from dkv_services.etcd.transport.connection import EtcdConnection, EtcdConnections
 from dkv_services.etcd.transport.response_body import ResponseBody
 
 
@@ -99,6 +100,11 @@ class FakeExchange:
 def make_connections(budgets: Budgets, capacity: int = 9) -> EtcdConnections:
     """Return a connection table without sockets. A ninth of `capacity` is reserved for logins."""
     return EtcdConnections(capacity, budgets, lambda _connection, _is_http2: asyncio.Protocol())
+
+
+def memory_on(connection: EtcdConnection) -> CallMemory:
+    """Return the memory of a call that has no transport."""
+    return CallMemory(connection, lambda: None)
 
 
 def with_port(test: Callable[[PortFixture], Awaitable[None]]) -> Callable[[], None]:

@@ -112,7 +112,7 @@ class PacedCall:
         return size
 
 
-class _Socket:
+class FakeSocket:
     """A transport without kernel buffers. Like asyncio's, it pauses a protocol that fills it."""
 
     def __init__(self, connection: EtcdConnection) -> None:
@@ -181,7 +181,7 @@ class PacedPort:
         """Make concurrent calls on one connection, each at its own pace or at that of a link."""
         await self.node.initialize()
         connection = self._connections.open()
-        client = _GrpcClient(_Socket(connection), calls, link_bytes_per_s)
+        client = _GrpcClient(FakeSocket(connection), calls, link_bytes_per_s)
         start_s = self._clock()
         while pending := [call for call in calls if call.outcome is None]:
             await client.tick()
@@ -193,7 +193,7 @@ class PacedPort:
         """Make a call over HTTP/1.1, whose pace is that of its whole connection."""
         await self.node.initialize()
         connection = self._connections.open()
-        socket = _Socket(connection)
+        socket = FakeSocket(connection)
         fields = {name: b64encode(value).decode() for name, value in call.request().items()}
         call.unsent += json.dumps(fields).encode()
         path = METHODS[call.method].json_paths[0]
@@ -221,7 +221,7 @@ async def _pause(*calls: PacedCall) -> None:
     await asyncio.sleep(TICK_S / 20 if is_fast else TICK_S)
 
 
-def _json_outcome(response: bytearray, socket: _Socket) -> int | str | None:
+def _json_outcome(response: bytearray, socket: FakeSocket) -> int | str | None:
     if response.endswith(b"\r\n0\r\n\r\n") and b'"error"' not in response:
         return 0  # The end of a stream.
     if response.endswith(b"}"):
@@ -235,7 +235,7 @@ class _GrpcClient:
     """Paces each call by HTTP/2's flow control, as gRPC's libraries and proxies do."""
 
     def __init__(
-        self, socket: _Socket, calls: tuple[PacedCall, ...], link_bytes_per_s: float | None
+        self, socket: FakeSocket, calls: tuple[PacedCall, ...], link_bytes_per_s: float | None
     ) -> None:
         self._socket = socket
         self._link_bytes_per_s = link_bytes_per_s or _WINDOW_BYTES / TICK_S

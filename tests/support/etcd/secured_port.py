@@ -17,7 +17,7 @@ from dkv_services.etcd.port_client import PortClient
 from dkv_services.etcd.proto.methods import METHODS
 from dkv_services.etcd.settings import PortKeys
 from dkv_services.etcd.transport.connection import EtcdConnection
-from tests.support.etcd.handlers import FakeExchange, PortFixture, make_connections
+from tests.support.etcd.handlers import FakeExchange, PortFixture, make_connections, memory_on
 
 EXPIRY = "Jan  1 00:00:00 2200 GMT"
 
@@ -28,6 +28,8 @@ def certificate_for(name: str) -> dict[str, Any]:
         "subject": [[("commonName", name)]],
         "notBefore": "Jan  1 00:00:01 1970 GMT",
         "notAfter": EXPIRY,
+        "issuer": (),
+        "serialNumber": "1",
     }
 
 
@@ -47,6 +49,7 @@ class OpenCall(FakeExchange):
         self._requests = asyncio.Queue[Message]()
         self.is_authenticated = asyncio.Event()
         self._task = asyncio.create_task(dispatcher.serve(self._method, metadata, self))
+        self._task.add_done_callback(lambda _task: metadata.memory.close())
 
     async def receive(self, max_bytes: int, account: ResourceAccount) -> Message:
         self.is_authenticated.set()
@@ -98,7 +101,7 @@ class SecuredPort:
     ) -> OpenCall:
         """Send only the headers of a call."""
         connection = connect(common_name, self._dispatcher.budgets)
-        metadata = CallMetadata(connection, token, "", None, needs_leader)
+        metadata = CallMetadata(memory_on(connection), token, "", None, needs_leader)
         self.open_calls.append(OpenCall(self._dispatcher, method, metadata))
         return self.open_calls[-1]
 

@@ -201,13 +201,34 @@ class Authenticator:
         """
         if not self._is_secured or method in PUBLIC_METHODS:
             return _UNVERIFIED
+        if caller := self.recognize(token, connection):
+            return caller
         token = token.removeprefix("Bearer ")
-        caller = connection.caller
-        if caller is None or not (self.is_reusable(caller) and _is_same_token(caller.token, token)):
-            credential = await self._identify(method, token, connection.certificate)
-            caller = self._create_caller(credential, token, connection.certificate)
+        credential = await self._identify(method, token, connection.certificate)
+        caller = self._create_caller(credential, token, connection.certificate)
+        if credential is not _NOBODY:
             connection.caller = caller
         return caller
+
+    def recognize(self, token: str, connection: EtcdConnection) -> EtcdCaller | None:
+        """Like `authenticate`, but return None unless the port's copy of the rules suffices."""
+        token = token.removeprefix("Bearer ")
+        caller = connection.caller
+        if caller and self.is_reusable(caller) and _is_same_token(caller.token, token):
+            return caller
+        credential = self._verify_credential(token, connection.certificate)
+        if credential is None:
+            return None
+        connection.caller = self._create_caller(credential, token, connection.certificate)
+        return connection.caller
+
+    def proves_user(self, caller: EtcdCaller) -> bool:
+        """Return whether a caller's credential still proves a user. This does not use a token."""
+        credential = caller.credential
+        if credential is None or not credential.password_id:
+            return self._verify_credential("", caller.certificate) is not None
+        has_expired = self._tokens.has_expired(caller.token, self.clock())
+        return not has_expired and self._is_valid(credential)
 
     def is_reusable(self, caller: EtcdCaller) -> bool:
         """Return whether a caller was verified so recently that the result still holds."""
@@ -296,8 +317,6 @@ class Authenticator:
             if method == ALARM_METHOD:
                 return _NOBODY
             raise _no_user()
-        if credential := self._verify_credential(token, certificate):
-            return credential
         if self.allows_anonymous:
             await self.refresh()  # `auth enable` may be newer than the port's copy.
         else:

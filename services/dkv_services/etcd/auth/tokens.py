@@ -41,10 +41,15 @@ class Tokens:
             _check_signature(token, user.token_key)
         except CryptoError:
             return None
-        if now_s > max(int(parts["expiry"]), self._last_used_s.pop(token, 0) + ETCD_TOKEN_IDLE_S):
+        if self.has_expired(token, now_s):
             return None
         self.record_use(token, now_s)
         return user
+
+    def has_expired(self, token: str, now_s: float) -> bool:
+        """Return whether a well-formed token has expired. This does not count as a use."""
+        expiry_s = int(token.rsplit(".", 2)[1])
+        return now_s > max(expiry_s, self._last_used_s.get(token, 0) + ETCD_TOKEN_IDLE_S)
 
     def record_use(self, token: str, now_s: float) -> None:
         """Keep a token that `verify` has accepted valid for ETCD_TOKEN_IDLE_S more."""

@@ -24,17 +24,18 @@ class VisibleRules(NamedTuple):
 async def authenticate(call: EtcdCall, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
     """Exchange a user name and password for a token."""
     authenticator = call.node.singleton(Authenticator)
-    connection = call.connection
-    assert connection is not None
+    assert call.memory is not None
+    connection = call.memory.connection
     # This counts failed and pending logins, so it is decremented again only on success.
     attempts = connection.login_attempts
     connection.login_attempts += 1
     token = await authenticator.log_in(request.name, request.password, connection.host, attempts)
     # From here on, count the memory and CPU time of the connection and of this call against the
     # user's own budget, instead of the budget that all unauthenticated connections share.
-    budget = call.node.singleton(Budgets).for_user(request.name)
-    connection.assign(budget)
-    call.account.move_to(budget)
+    if caller := authenticator.recognize(token, connection):
+        budget = call.node.singleton(Budgets).for_user(caller.user)
+        call.memory.assign(caller, budget)
+        call.account.move_to(budget)
     connection.login_attempts -= 1
     return pb.AuthenticateResponse(header=await _read_header(call), token=token)
 

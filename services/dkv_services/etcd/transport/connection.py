@@ -7,7 +7,8 @@ on the behavior of either library.
 
 A charge that exceeds the memory limit can close the connection. The user is unknown until one of
 the connection's calls has been authenticated. Until then the connection is unauthenticated, and
-shares one budget with all other such connections.
+shares one budget with all other such connections. It returns there when it has no valid credential
+left. Each call is charged according to its own credential (see `call_memory`).
 """
 
 import asyncio
@@ -16,7 +17,7 @@ from collections.abc import Callable
 from contextvars import Context
 from ssl import SSLContext, SSLError
 from time import perf_counter
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from dkv._limits import KIB
 from dkv_services.etcd.auth.caller import EtcdCaller
@@ -26,6 +27,9 @@ from dkv_services.etcd.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTION
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.scheduler import SLICE_S, TASK_OWNER, RunQueue
 from dkv_services.etcd.transport.tls import TlsSession, describe_handshake_error, issuer_name
+
+if TYPE_CHECKING:
+    from dkv_services.etcd.transport.call_memory import CallMemory
 
 IO_CHUNK_BYTES = 32 * KIB  # The size of the buffers of asyncio and aiohttp.
 # Size of one socket read. A busy user's input is parsed only every few turns, one read at a time,
@@ -110,6 +114,29 @@ class EtcdConnections:
         self._by_user[budget][connection] = None
         connection.account.move_to(budget)
 
+    def unassign_invalid(self, is_valid: Callable[[EtcdCaller], bool]) -> None:
+        """Move calls and connections whose credentials are invalid to the unauthenticated budget.
+
+        A connection stays while its latest caller, or that of any open call, is valid.
+        """
+        for connection in self.all - self.unauthenticated.keys():
+            # Thousands of a connection's calls may have the same credential.
+            validity: dict[object, bool] = {}
+            for memory in list(connection.call_memories):
+                if caller := memory.caller:
+                    key = caller.credential, caller.token
+                    if key not in validity:
+                        validity[key] = is_valid(caller)
+                    if not validity[key]:
+                        memory.unassign()
+            is_in_use = any(memory.caller for memory in connection.call_memories)
+            has_user = is_in_use or (connection.caller and is_valid(connection.caller))
+            if not has_user and connection in self.all:
+                self.remove(connection)
+                self.all.add(connection)
+                self.unauthenticated[connection] = None
+                connection.account.move_to(self.budgets.unauthenticated)
+
     def remove(self, connection: "EtcdConnection") -> None:
         """Stop tracking a connection."""
         self.all.remove(connection)
@@ -182,6 +209,8 @@ class EtcdConnection(asyncio.BufferedProtocol, asyncio.Transport):
         sender: With HTTP/1.1, the account of the response that is being sent, or None.
         certificate: The client's certificate, if TLS has verified one.
         caller: Who made the latest authenticated call (see `Authenticator`).
+        call_memories: What the transport holds for each open call.
+        unauthenticated_pool: Pays for the calls that have proved no user.
         login_attempts: The number of failed or pending logins on this connection.
         turns: How many times the scheduler has called `parse_input`.
         virtual_time_s: The parsing time by which the scheduler orders a user's connections.
@@ -193,6 +222,8 @@ class EtcdConnection(asyncio.BufferedProtocol, asyncio.Transport):
         self.sender: ResourceAccount | None = None
         self.certificate: dict[str, Any] | None = None
         self.caller: EtcdCaller | None = None
+        self.call_memories: set[CallMemory] = set()
+        self.unauthenticated_pool = connections.budgets.unauthenticated.memory
         self.login_attempts = 0
         self.turns = 0
         self.virtual_time_s = 0.0

@@ -42,7 +42,7 @@ async def serve_grpc(dispatcher: Dispatcher, stream: Stream) -> None:
             response_headers = ((b":status", b"415"),)
             raise EtcdError(UNIMPLEMENTED, "dkv: unsupported content type; use application/grpc")
         method = _find_method(stream.headers.get(":path", ""))
-        metadata = parse_metadata(stream.connection, method, stream.headers)
+        metadata = parse_metadata(stream.memory, method, stream.headers)
         stream.headers.clear()
         await dispatcher.serve(method, metadata, _GrpcExchange(stream, method))
     except EtcdError as error:

@@ -2,8 +2,8 @@
 
 This is the only module that uses ngh2, the binding of libnghttp2.
 
-The memory that clients can occupy is limited. Each stream charges its connection CALL_BYTES for its
-task and headers. Flow control never holds back a request.
+The memory that clients can occupy is limited. Each stream has a `CallMemory` for its task and
+headers. Flow control never holds back a request.
 """
 
 import asyncio
@@ -18,7 +18,8 @@ from dkv._limits import KIB, MIB
 from dkv_services.etcd.limits import ETCD_MAX_HEADER_BYTES
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.memory import MemoryAccount
-from dkv_services.etcd.transport.connection import CALL_BYTES, EtcdConnection
+from dkv_services.etcd.transport.call_memory import CallMemory
+from dkv_services.etcd.transport.connection import EtcdConnection
 from dkv_services.etcd.transport.request_buffer import RequestBuffer
 from dkv_services.etcd.transport.response_body import ResponseBody
 
@@ -203,6 +204,7 @@ class Http2Server(asyncio.Protocol):
 
     async def _run(self, stream: "Stream") -> None:
         stream.has_started = True
+        stream.memory.start()
         try:
             if not stream.is_cancelled:
                 await self._serve(stream)
@@ -226,6 +228,7 @@ class Stream:
     Attributes:
         headers: The request's headers. Clear them before a long wait: hundreds of short headers
             take more memory than the stream is charged for.
+        memory: Where the stream is charged.
         request: The request's body, as far as it has arrived.
         at_eof: Whether the whole body has arrived.
         sender: The account of the response that is being sent, or None.
@@ -237,7 +240,6 @@ class Stream:
         self.id = stream_id
         self.connection = server.connection
         self.headers = headers
-        self.request = RequestBuffer(self.connection)
         self.at_eof = False
         self.sender: MemoryAccount | None = None
         self.has_sent_headers = False
@@ -252,7 +254,8 @@ class Stream:
         self._unsent_trailers: Headers | None = None
         self._data_waiter: asyncio.Future[None] | None = None
         self._send_waiter: asyncio.Future[None] | None = None
-        self.connection.account.charge(CALL_BYTES)
+        self.memory = CallMemory(self.connection, self.cancel)
+        self.request = RequestBuffer(self.memory)
 
     # -- The request -----------------------------------------------------------------------------
     async def wait_for(self, size: int) -> bool:
@@ -428,8 +431,8 @@ class Stream:
     def release(self) -> None:
         """Free the stream's memory, and reset it unless both sides have ended it."""
         self.task = None
-        self.connection.account.charge(-CALL_BYTES)
         self.request.close()
+        self.memory.close()
         self._server.send_queue.pop(self, None)
         if self._is_open():
             # After a complete response, this only asks the client to stop sending (RFC 9113 §8.1).

@@ -21,7 +21,7 @@ from dkv_services.etcd.errors import (
 )
 from dkv_services.etcd.proto.methods import METHODS, Method
 from dkv_services.etcd.proto.reflection import estimate_message_bytes
-from dkv_services.etcd.transport.connection import EtcdConnection
+from dkv_services.etcd.transport.call_memory import CallMemory
 from dkv_services.etcd.transport.json_codec import dump, from_json, write_json
 from dkv_services.etcd.transport.request_buffer import RequestBuffer
 from dkv_services.etcd.transport.response_body import ResponseBody
@@ -48,13 +48,13 @@ class JsonExchange(ABC):
 
     Args:
         method: The method that is called.
-        connection: The client's connection.
+        memory: Where requests are charged until they are received.
         request: Where the body arrives.
     """
 
-    def __init__(self, method: Method, connection: EtcdConnection, request: RequestBuffer) -> None:
+    def __init__(self, method: Method, memory: CallMemory, request: RequestBuffer) -> None:
         self._method = method
-        self._connection = connection
+        self._memory = memory
         self._buffer = request
         self._messages: list[Message] | None = None  # In reverse order.
         self._charged_bytes = 0
@@ -101,7 +101,7 @@ class JsonExchange(ABC):
 
     def _charge(self, size: int) -> None:
         self._charged_bytes += size
-        self._connection.account.charge(size)
+        self._memory.charge(size)
 
     async def _read_messages(self, max_bytes: int, account: ResourceAccount) -> list[Message]:
         buffer = self._buffer

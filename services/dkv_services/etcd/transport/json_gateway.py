@@ -1,7 +1,7 @@
 """Serves etcd's JSON gateway over HTTP/1.1: the same methods as gRPC, and `HttpEndpoints`.
 
 The port's memory is limited, so the server charges what it holds for a call or connection to a
-`ResourceAccount`. Each request is charged CALL_BYTES for its task and headers. Raw input stays
+`ResourceAccount`. Each request has a `CallMemory` for its task and headers. Raw input stays
 charged to the connection until `mark_parsed` is called.
 """
 
@@ -22,7 +22,8 @@ from dkv_services.etcd.errors import (
 )
 from dkv_services.etcd.limits import ETCD_MAX_HEADER_BYTES
 from dkv_services.etcd.proto.methods import Method
-from dkv_services.etcd.transport.connection import CALL_BYTES, IO_CHUNK_BYTES, EtcdConnection
+from dkv_services.etcd.transport.call_memory import CallMemory
+from dkv_services.etcd.transport.connection import IO_CHUNK_BYTES, EtcdConnection
 from dkv_services.etcd.transport.json_calls import (
     METHODS_BY_PATH,
     JsonExchange,
@@ -65,7 +66,8 @@ class JsonGateway:
             connection.account.charge(2 * header_bytes)  # Released when the connection closes.
             return rejection
         body = _RequestBody(request, connection)
-        connection.account.charge(CALL_BYTES)
+        memory = CallMemory(connection, connection.abort)
+        memory.start()
         try:
             method = METHODS_BY_PATH.get(request.path)
             response: web.StreamResponse
@@ -74,11 +76,11 @@ class JsonGateway:
             elif request.method != "POST":
                 response = web.Response(status=405, text="Method Not Allowed\n")
             else:
-                response = await self._serve_call(method, request, connection, body)
+                response = await self._serve_call(method, request, memory, body)
             await body.skip_rest(response)
             return response
         finally:
-            connection.account.charge(-CALL_BYTES)
+            memory.close()
 
     async def _serve_endpoint(self, request: web.BaseRequest) -> web.Response:
         response = await self._dispatcher.node.singleton(HttpEndpoints).respond(
@@ -94,14 +96,15 @@ class JsonGateway:
         self,
         method: Method,
         request: web.BaseRequest,
-        connection: EtcdConnection,
+        memory: CallMemory,
         body: "_RequestBody",
     ) -> web.StreamResponse:
-        buffer = RequestBuffer(connection)
-        exchange = _Http1Exchange(method, connection, request, body, buffer)
+        connection = memory.connection
+        buffer = RequestBuffer(memory)
+        exchange = _Http1Exchange(method, memory, request, body, buffer)
         metadata = None
         try:
-            metadata = parse_metadata(connection, method, request.headers)
+            metadata = parse_metadata(memory, method, request.headers)
             await self._dispatcher.serve(method, metadata, exchange)
             return exchange.response
         except ConnectionError:
@@ -133,12 +136,13 @@ class _Http1Exchange(JsonExchange):
     def __init__(
         self,
         method: Method,
-        connection: EtcdConnection,
+        memory: CallMemory,
         request: web.BaseRequest,
         body: "_RequestBody",
         buffer: RequestBuffer,
     ) -> None:
-        super().__init__(method, connection, buffer)
+        super().__init__(method, memory, buffer)
+        self._connection = memory.connection
         # aiohttp keeps the last response until the connection's next request. A `web.Response`
         # would hold its body in memory all that time, but a `StreamResponse` does not.
         self.response = web.StreamResponse(headers=_JSON_HEADERS)

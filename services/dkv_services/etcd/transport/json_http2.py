@@ -41,13 +41,12 @@ async def _serve_endpoint(dispatcher: Dispatcher, stream: Stream, path: str, que
     is_browser = is_browser_request(stream.headers)
     stream.headers.clear()
     endpoints = dispatcher.node.singleton(HttpEndpoints)
-    connection = stream.connection
     query_bytes = _PARSED_QUERY_FACTOR * len(query)
-    connection.account.charge(query_bytes)
+    stream.memory.charge(query_bytes)
     try:
         response = await endpoints.respond(http_method, path, query, is_browser=is_browser)
     finally:
-        connection.account.charge(-query_bytes)
+        stream.memory.charge(-query_bytes)
     headers = _headers(response.status, response.content_type)
     if http_method == "HEAD":
         await stream.finish(headers)
@@ -59,7 +58,7 @@ async def _serve_call(dispatcher: Dispatcher, stream: Stream, method: Method) ->
     exchange = _Http2Exchange(method, stream)
     metadata = None
     try:
-        metadata = parse_metadata(stream.connection, method, stream.headers)
+        metadata = parse_metadata(stream.memory, method, stream.headers)
         stream.headers.clear()
         await dispatcher.serve(method, metadata, exchange)
         await stream.finish(() if stream.has_sent_headers else _headers(200, _JSON))
@@ -78,7 +77,9 @@ async def _serve_call(dispatcher: Dispatcher, stream: Stream, method: Method) ->
 async def _finish_with(stream: Stream, headers: Headers, content: bytes) -> None:
     """Send content that belongs to no call, within the same memory limit."""
     stream.headers.clear()
+    stream.memory.settle()
     account = ResourceAccount(stream.connection.account.budget, lambda _reason: stream.cancel())
+    account.move_to_pool(stream.memory.pool)
     try:
         body = ResponseBody(account)
         body.append(content)
@@ -95,7 +96,7 @@ def _headers(status: int, content_type: str) -> Headers:
 
 class _Http2Exchange(JsonExchange):
     def __init__(self, method: Method, stream: Stream) -> None:
-        super().__init__(method, stream.connection, stream.request)
+        super().__init__(method, stream.memory, stream.request)
         self.is_sending = False  # Stays set if sending is interrupted.
         self._stream = stream
         self._awaits_continue = stream.headers.get("expect", "").lower() == "100-continue"

@@ -15,7 +15,7 @@ from dkv_services.etcd.limits import ETCD_SMALL_MESSAGE_BYTES
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.memory import MemoryAccount
 from dkv_services.etcd.proto.methods import Method
-from dkv_services.etcd.transport.connection import EtcdConnection
+from dkv_services.etcd.transport.call_memory import CallMemory
 
 T = TypeVar("T")
 
@@ -27,21 +27,20 @@ _MAX_UNREAD_BYTES = 2 * MAX_REQUEST_BYTES  # A stream's handler may fall behind 
 class RequestBuffer:
     """The part of a body that has arrived and has not been decoded. Call `close` when done.
 
-    A small body is charged to its connection. A large one gets an account of its own, so evicting
+    A small body is charged with its call. A large one gets an account of its own, so evicting
     it refuses this request and leaves the connection open.
 
     Attributes:
         size: The number of bytes.
     """
 
-    __slots__ = ("_account", "_blocks", "_connection", "_is_closed", "_wait", "size")
+    __slots__ = ("_blocks", "_is_closed", "_memory", "_wait", "size")
 
-    def __init__(self, connection: EtcdConnection) -> None:
+    def __init__(self, memory: CallMemory) -> None:
         self.size = 0
         # Hundreds of large buffers that grow side by side would fragment the heap.
         self._blocks = [bytearray()]
-        self._connection = connection
-        self._account: MemoryAccount = connection.account
+        self._memory = memory
         self._is_closed = False
         self._wait: asyncio.Timeout | None = None  # Expires if the request is refused.
 
@@ -52,19 +51,21 @@ class RequestBuffer:
         if not self._is_closed:
             self._blocks[-1] += data
             self.size += len(data)
-            self._account.charge(len(data))
+            self._charge(len(data))
+
+    def _charge(self, size: int) -> None:
+        (self._memory.body or self._memory).charge(size)
 
     def _prepare_large(self, added_bytes: int) -> None:
-        pool = self._connection.account.pool
-        if not self._account.is_request:
-            self._account.charge(-self.size)
-            self._account = MemoryAccount(pool, self._refuse)
-            self._account.is_request = True
-            self._account.charge(self.size)
-        self._account.move_to_pool(pool)  # The client may have logged in.
-        self._account.record_transfer(added_bytes)
+        memory = self._memory
+        if memory.body is None:
+            memory.charge(-self.size)
+            memory.body = MemoryAccount(memory.pool, self._refuse, memory.connection.account)
+            memory.body.is_request = True
+            memory.body.charge(self.size)
+        memory.body.record_transfer(added_bytes)
         if self.size > _MAX_UNREAD_BYTES:
-            self._account.evict("its stream has too many unread requests")
+            memory.body.evict("its stream has too many unread requests")
         elif len(self._blocks[-1]) >= _BLOCK_BYTES:
             self._blocks.append(bytearray())
 
@@ -79,13 +80,14 @@ class RequestBuffer:
 
     async def wait_for_client(self, arrival: Awaitable[T]) -> T:
         """Await the arrival of more bytes. Raises `EtcdError` if the request is refused."""
-        if self.size <= ETCD_SMALL_MESSAGE_BYTES:  # Nobody needs this memory, so there is no hurry.
-            return await arrival
-        self._account.begin_client_wait()
+        account = self._memory.body
+        if account is None or self.size <= ETCD_SMALL_MESSAGE_BYTES:
+            return await arrival  # Nobody needs this memory, so there is no hurry.
+        account.begin_client_wait()
         try:
             return await self._unless_refused(arrival)
         finally:
-            self._account.end_client_wait()
+            account.end_client_wait()
 
     async def take(self, start: int, end: int, method: Method, account: MemoryAccount) -> bytes:
         """Return a message, and discard all bytes before its end. A large write waits for its turn.
@@ -108,17 +110,17 @@ class RequestBuffer:
         message = bytes(memoryview(data)[start:end])
         del data[:end]
         self.size -= end
-        self._account.charge(-end)
+        self._charge(-end)
         return message
 
     def close(self) -> None:
         """Free the buffer, and discard whatever arrives later."""
         if not self._is_closed:
             self._is_closed = True
-            if self._account.is_request:
-                self._account.close()
+            if self._memory.body is not None:
+                self._memory.body.close()
             elif self.size:
-                self._account.charge(-self.size)
+                self._memory.charge(-self.size)
             self._blocks = [bytearray()]
             self.size = 0
 
@@ -132,7 +134,7 @@ class RequestBuffer:
             self._wait = None
 
     def _refuse(self, reason: str) -> None:
-        host = self._connection.host or "a client"
+        host = self._memory.connection.host or "a client"
         throttled_logger.warning("refused a request from %s: %s", host, reason)
         self.close()
         if self._wait is not None:

@@ -22,6 +22,7 @@ from tests.support.etcd.handlers import (
     PortFixture,
     expect_error,
     make_connections,
+    memory_on,
     with_port,
 )
 
@@ -32,7 +33,7 @@ async def test_linearizable_read_fails_when_leader_is_lost(port: PortFixture) ->
     connection = make_connections(dispatcher.budgets).open()
 
     def start(method: str, request: Message) -> asyncio.Task[None]:
-        metadata = CallMetadata(connection, "", "", None, needs_leader=False)
+        metadata = CallMetadata(memory_on(connection), "", "", None, needs_leader=False)
         return asyncio.create_task(
             dispatcher.serve(METHODS[method], metadata, FakeExchange(request))
         )
@@ -65,7 +66,7 @@ async def test_a_cancelled_call_frees_its_response_without_garbage_collection(
 
     dispatcher = Dispatcher(port.node)
     metadata = CallMetadata(
-        make_connections(dispatcher.budgets).open(), "", "", None, needs_leader=False
+        memory_on(make_connections(dispatcher.budgets).open()), "", "", None, needs_leader=False
     )
     exchange = StalledExchange(pb.RangeRequest(key=b"k"))
     call = asyncio.create_task(dispatcher.serve(METHODS["KV.Range"], metadata, exchange))
@@ -82,7 +83,7 @@ async def test_stream_errors_are_retryable_until_first_leader(port: PortFixture)
     node = port.node
     dispatcher = Dispatcher(node)
     metadata = CallMetadata(
-        make_connections(dispatcher.budgets).open(), "", "", None, needs_leader=True
+        memory_on(make_connections(dispatcher.budgets).open()), "", "", None, needs_leader=True
     )
     leaderless = replace(node.cluster_info, leader="")
 
@@ -131,7 +132,7 @@ async def test_public_calls_do_not_protect_their_connection_from_eviction(
     connection = make_connections(budgets).open()
     connection.assign(budgets.for_user("revoked"))
     method = METHODS["Health.Watch"]
-    metadata = CallMetadata(connection, "", "", None, needs_leader=False)
+    metadata = CallMetadata(memory_on(connection), "", "", None, needs_leader=False)
     exchange = FakeExchange(method.request())
     calls = [asyncio.create_task(dispatcher.serve(method, metadata, exchange)) for _ in range(10)]
     for _ in calls:
@@ -154,7 +155,9 @@ def test_unsupported_method_is_named_with_an_alternative() -> None:
 @with_port
 async def test_only_unanswered_requests_count_as_abandoned(port: PortFixture) -> None:
     dispatcher = Dispatcher(port.node)
-    metadata = CallMetadata(make_connections(dispatcher.budgets).open(), "", "", 0.01, False)
+    metadata = CallMetadata(
+        memory_on(make_connections(dispatcher.budgets).open()), "", "", 0.01, False
+    )
 
     def read(key: bytes, **fields: Any) -> Awaitable[None]:
         request = pb.RangeRequest(key=key, serializable=True, **fields)

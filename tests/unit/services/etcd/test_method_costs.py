@@ -20,7 +20,13 @@ from dkv_services.etcd.errors import INTERNAL, EtcdError
 from dkv_services.etcd.proto.methods import METHODS
 from dkv_services.etcd.scheduler import TASK_OWNER
 from tests.support.etcd.costly_requests import ATTACKER_LEASE, LARGE_PREFIX, costly_request
-from tests.support.etcd.handlers import FakeExchange, PortFixture, make_connections, with_port
+from tests.support.etcd.handlers import (
+    FakeExchange,
+    PortFixture,
+    make_connections,
+    memory_on,
+    with_port,
+)
 from tests.support.protocol.requests import txn
 from tests.support.waiting import async_wait_until
 from tests.support.work import count_lines
@@ -64,7 +70,9 @@ def test_work_of_call_is_charged_to_its_user(name: str) -> None:
         puts = [("put", LARGE_PREFIX + b"key%d" % number, b"") for number in range(KEY_COUNT)]
         await port.kv.execute(ops.Txn.from_wire(txn(*puts)))
         dispatcher = Dispatcher(port.node)
-        metadata = CallMetadata(make_connections(dispatcher.budgets).open(), "", "", None, False)
+        metadata = CallMetadata(
+            memory_on(make_connections(dispatcher.budgets).open()), "", "", None, False
+        )
 
         is_serving = True
         call = asyncio.create_task(dispatcher.serve(method, metadata, exchange))

@@ -20,6 +20,7 @@ from tests.support.etcd.handlers import (
     PortFixture,
     expect_error,
     make_connections,
+    memory_on,
     with_port,
 )
 from tests.support.etcd.passwords import cheap_hash
@@ -41,7 +42,7 @@ async def serve(
     token: str = "",
 ) -> Any:
     await dispatcher.serve(
-        METHODS[method], CallMetadata(connection, token, "", None, False), exchange
+        METHODS[method], CallMetadata(memory_on(connection), token, "", None, False), exchange
     )
     return exchange.responses.get_nowait()
 
