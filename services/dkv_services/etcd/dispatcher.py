@@ -311,6 +311,10 @@ class Dispatcher:
         # reports the error after a delay instead.
         if metadata.needs_leader and self.node.is_cut_off and not self._is_stream_to_retry(method):
             raise no_leader()
+        # Go's client may come from another node that is cut off, and its leases cannot wait twice.
+        # It reopens this stream after a pause.
+        if metadata.needs_leader and method.name == _KEEP_ALIVE_METHOD and not self.node.has_leader:
+            raise no_leader()
 
     async def _authenticate(self, running: _RunningCall) -> EtcdCaller:
         """Identify the caller, and charge the call and its connection to the caller's budget."""

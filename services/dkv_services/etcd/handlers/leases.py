@@ -10,10 +10,16 @@ from dkv._protocol import ops
 from dkv._protocol.results import LeasesResult
 from dkv.client import Code, Denied, Rejected
 from dkv_services.etcd.call import EtcdCall
-from dkv_services.etcd.errors import FAILED_PRECONDITION, OUT_OF_RANGE, EtcdError, invalid_argument
+from dkv_services.etcd.errors import (
+    FAILED_PRECONDITION,
+    OUT_OF_RANGE,
+    EtcdError,
+    invalid_argument,
+    no_leader,
+)
 from dkv_services.etcd.handlers.validation import check_lease
 from dkv_services.etcd.limits import ETCD_MAX_RENEWALS, ETCD_MAX_USER_RENEWALS
-from dkv_services.etcd.node_view import NodeView
+from dkv_services.etcd.node_view import CUT_OFF_S, NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb
 
 # The memory that is charged for each pending renewal.
@@ -22,6 +28,7 @@ from dkv_services.etcd.proto import etcd_pb2 as pb
 _RENEWAL_BYTES = 12 * KIB
 # A lease ID is 52 bits of Unix microseconds, which last until 2112, followed by random bits.
 _RANDOM_BITS = 10
+_LEADER_CHECK_INTERVAL_S = 0.1
 
 
 class LeaseIdGenerator:
@@ -118,15 +125,16 @@ async def keep_alive(
             renewals.put_nowait(None)
 
     reader = asyncio.create_task(read_requests())
+    renewal = None
     try:
         while renewal := await renewals.get():
-            yield await renewal
+            yield await _await_renewal(call.node, renewal)
             call.account.charge(-_RENEWAL_BYTES)
             pending_count -= 1
             response_sent.set()
         await reader  # Raises if a request was invalid.
     finally:
-        tasks: list[asyncio.Task[object]] = [reader]
+        tasks: list[asyncio.Task[object]] = [reader, renewal] if renewal else [reader]
         while not renewals.empty():
             if renewal := renewals.get_nowait():
                 tasks.append(renewal)
@@ -177,6 +185,23 @@ async def list_leases(call: EtcdCall, _request: pb.LeaseLeasesRequest) -> pb.Lea
             break
     statuses = (pb.LeaseStatus(ID=lease) for _remaining_ms, lease in sorted(expiries))
     return pb.LeaseLeasesResponse(header=call.header(response.store_revision), leases=statuses)
+
+
+async def _await_renewal(
+    node: NodeView, renewal: asyncio.Task[pb.LeaseKeepAliveResponse]
+) -> pb.LeaseKeepAliveResponse:
+    """Return a renewal's response, or fail in time for the client to try another node.
+
+    A node notices an outage late if its leader is cut off with it. An unanswered renewal shows how
+    long the outage has really lasted.
+    """
+    wait_s = CUT_OFF_S
+    while not renewal.done():
+        await asyncio.wait([renewal], timeout=wait_s)
+        if not (renewal.done() or node.has_leader):
+            raise no_leader()
+        wait_s = _LEADER_CHECK_INTERVAL_S
+    return renewal.result()
 
 
 async def _renew(call: EtcdCall, lease: int) -> pb.LeaseKeepAliveResponse:

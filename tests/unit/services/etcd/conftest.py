@@ -12,4 +12,5 @@ def _ignore_machine_speed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dkv_services.etcd.scheduler.perf_counter", lambda: 0.0)
     monkeypatch.setattr("dkv_services.etcd.handlers.watch_feed.perf_counter", lambda: 0.0)
     monkeypatch.setattr("dkv_services.etcd.auth.authenticator._READ_TIMEOUT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr("dkv_services.etcd.handlers.leases.CUT_OFF_S", WAIT_TIMEOUT_S)
     monkeypatch.setattr("dkv_actors.core.health.PROBE_TIMEOUT_S", WAIT_TIMEOUT_S)

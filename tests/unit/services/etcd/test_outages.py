@@ -116,6 +116,7 @@ def start_calls(etcd: SecuredPort, *, needs_leader: bool) -> list[OpenCall]:
     return [
         etcd.start("app", method, needs_leader=needs_leader).request_with(**request)
         for method, request in requests.items()
+        if not (needs_leader and method == "Lease.LeaseKeepAlive")
     ]
 
 
@@ -159,6 +160,21 @@ async def test_waiting_calls_fail_without_effect_once_the_node_is_cut_off(
                     assert code == UNAVAILABLE
                     assert message.startswith("etcdserver: no leader")
         assert not (await etcd("app", "KV.Range", key=b"\0", range_end=b"\0")).count
+
+
+@with_port
+async def test_renewals_leave_a_node_that_notices_an_outage_late(port: PortFixture) -> None:
+    """The error is not etcd's "no leader", after which Go's client may give up its leases."""
+    await port.kv.access.grant("app", write="")
+    retryable = (UNAVAILABLE, "etcdserver: no leader yet; try again")
+    async with secured_port(port) as etcd:
+        with patch("dkv_services.etcd.handlers.leases.CUT_OFF_S", 0):
+            assert await etcd("app", "Lease.LeaseKeepAlive", ID=1)
+            async with outage(etcd.node):
+                assert await expect_error(etcd("app", "Lease.LeaseKeepAlive", ID=1)) == retryable
+        async with outage(etcd.node):
+            reopened = etcd.start("app", "Lease.LeaseKeepAlive", needs_leader=True)
+            assert await expect_error(reopened.response()) == retryable
 
 
 @with_port
