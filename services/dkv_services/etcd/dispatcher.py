@@ -36,6 +36,7 @@ from dkv_services.etcd.errors import (
     EtcdError,
     ResponseTooLargeError,
     no_leader,
+    server_stopped,
     to_etcd_error,
     too_many_requests,
 )
@@ -67,7 +68,6 @@ _RANGE_METHOD = "KV.Range"
 _KEEP_ALIVE_METHOD = "Lease.LeaseKeepAlive"
 _MESSAGES_PER_STEP = 32  # A stream yields to other tasks after this many messages.
 _TIMED_OUT = "etcdserver: request timed out"  # Clients know that the write may have been applied.
-_STOPPED = "etcdserver: server stopped"
 _STARTING = "etcdserver: no leader yet; try again"
 
 _TIMEOUT = re.compile(r"([0-9]{1,18})([HMSmun])")
@@ -202,12 +202,15 @@ class Dispatcher:
     """Runs the port's calls.
 
     `abort_calls_without_leader` and `unassign_invalid_callers` must run as background tasks.
+
+    Attributes:
+        is_stopping: Whether `end_streams` has been called.
     """
 
     def __init__(self, node: NodeView) -> None:
         self.node = node
         self._authenticator = node.singleton(Authenticator)
-        self._is_stopping = False
+        self.is_stopping = False
         self.budgets = node.singleton(Budgets)
         self._running: set[_RunningCall] = set()
 
@@ -304,8 +307,8 @@ class Dispatcher:
     def _check_available(self, method: Method, metadata: CallMetadata) -> None:
         if method.name not in HANDLERS:
             raise unsupported_method_error(method.name)
-        if self._is_stopping:
-            raise EtcdError(UNAVAILABLE, _STOPPED)
+        if self.is_stopping and method.streams_responses:
+            raise server_stopped()
         # Do not reject a stream here if the client will retry it. Some clients reopen a stream
         # without any backoff, so an immediate error would cause a busy loop. The stream's handler
         # reports the error after a delay instead.
@@ -427,17 +430,23 @@ class Dispatcher:
                     authenticator.record_use(caller)
             connections.unassign_invalid(authenticator.proves_user)
 
-    async def stop(self, wait_timeout_s: float) -> None:
-        """Reject new calls and abort streams. Unary calls get `wait_timeout_s` to finish."""
-        self._is_stopping = True
-        clock = asyncio.get_running_loop().time
-        drain_until_s = clock() + wait_timeout_s
+    @property
+    def has_calls(self) -> bool:
+        """Whether any call is running."""
+        return bool(self._running)
+
+    def end_streams(self) -> None:
+        """Abort all streams, and reject new ones, because the port is shutting down."""
+        self.is_stopping = True
+        for running in self._running:
+            if running.method.streams_responses:
+                running.abort(server_stopped())
+
+    async def abort_all(self) -> None:
+        """Abort the remaining calls, whose outcome is unknown, and wait until they have ended."""
         while self._running:
             for running in self._running:
-                if running.method.streams_responses:
-                    running.abort(EtcdError(UNAVAILABLE, _STOPPED))
-                elif clock() > drain_until_s:  # The outcome is unknown.
-                    running.abort(EtcdError(UNAVAILABLE, _TIMED_OUT))
+                running.abort(EtcdError(UNAVAILABLE, _TIMED_OUT))
             await asyncio.sleep(0.01)
 
 

@@ -48,6 +48,7 @@ class ErrorStatus(NamedTuple):
 _NO_LEADER = ErrorStatus(UNAVAILABLE, "no leader")
 _NO_SPACE = ErrorStatus(RESOURCE_EXHAUSTED, "mvcc: database space exceeded")
 _TOO_MANY = ErrorStatus(RESOURCE_EXHAUSTED, "too many requests")
+_STOPPED = ErrorStatus(UNAVAILABLE, "server stopped")
 _TIMED_OUT = ErrorStatus(UNAVAILABLE, "request timed out")
 _ETCD_EQUIVALENTS = {
     Code.COMPACTED: ErrorStatus(OUT_OF_RANGE, "mvcc: required revision has been compacted"),
@@ -56,7 +57,7 @@ _ETCD_EQUIVALENTS = {
     Code.LEASE_NOT_FOUND: ErrorStatus(NOT_FOUND, "requested lease not found"),
     Code.LEASE_EXISTS: ErrorStatus(FAILED_PRECONDITION, "lease already exists"),
     Code.DENIED: ErrorStatus(PERMISSION_DENIED, "permission denied"),
-    Code.STOPPING: ErrorStatus(UNAVAILABLE, "server stopped"),
+    Code.STOPPING: _STOPPED,
     **dict.fromkeys((Code.QUOTA_EXCEEDED, Code.DISK_LOW), _NO_SPACE),
     # The client has too many writes in flight (SEQUENCE_WINDOW), or the cluster has too many
     # clients (TOO_MANY_SESSIONS).
@@ -91,6 +92,11 @@ class ResponseTooLargeError(EtcdError):
 def no_leader() -> EtcdError:
     """Return etcd's `ErrGRPCNoLeader`."""
     return _NO_LEADER.to_error()
+
+
+def server_stopped() -> EtcdError:
+    """Return etcd's `ErrGRPCStopped`."""
+    return _STOPPED.to_error()
 
 
 def message_too_large(size: int, max_bytes: int) -> EtcdError:

@@ -102,8 +102,8 @@ async def _serve(settings: PortSettings) -> int:
         accept_task.cancel()
         with suppress(TimeoutError):
             async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
-                await dispatcher.stop(_DRAIN_TIMEOUT_S)
-                await server.close()
+                await asyncio.wait([accept_task])
+                await server.shut_down(_DRAIN_TIMEOUT_S)
                 for task in tasks:
                     task.cancel()
                 await kv.close()

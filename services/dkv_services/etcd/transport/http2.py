@@ -128,6 +128,18 @@ class Http2Server(asyncio.Protocol):
         self._is_writable = True
         self._serve_send_queue()
 
+    def announce_shutdown(self) -> None:
+        """Ask the client to send its next requests elsewhere, and serve those on their way."""
+        if not self.connection.is_closing():
+            self.session.send_shutdown_notice()
+            self.flush()
+
+    def refuse_new_streams(self) -> None:
+        """Tell the client that later requests are ignored, so that it can resend them elsewhere."""
+        if not self.connection.is_closing():
+            self.session.send_goaway()
+            self.flush()
+
     def capacity(self) -> int:
         """Return how many bytes the socket and the connection's window permit to send."""
         if self._is_writable and not self.connection.is_closing():

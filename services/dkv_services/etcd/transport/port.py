@@ -3,7 +3,9 @@
 import asyncio
 import socket
 from collections.abc import Awaitable
+from contextlib import suppress
 from ssl import SSLContext
+from weakref import WeakSet
 
 from dkv._host.resources import request_open_files
 from dkv._host.tcp_port import set_tcp_options, try_set_option
@@ -54,6 +56,7 @@ class PortServer:
             _raise_connection_limit(), dispatcher.budgets, self._create_protocol
         )
         self._setup_tasks: set[asyncio.Task[None]] = set()
+        self._http2_servers = WeakSet[Http2Server]()
         self._listeners = listeners
         self._throttle = asyncio.Lock()  # More listeners must not shorten `_LOGIN_GRACE_S`.
 
@@ -85,13 +88,36 @@ class PortServer:
                     async with self._throttle:
                         await asyncio.sleep(delay_s)
 
-    async def close(self) -> None:
-        """Close all connections, allowing a moment to flush their output."""
+    async def shut_down(self, timeout_s: float) -> None:
+        """End all streams, give unary calls `timeout_s` to finish, and close all connections.
+
+        gRPC clients do not repeat a write that has failed, but they do resend one that the server
+        has not accepted. So HTTP/2 connections get the two GOAWAY frames of RFC 9113 §6.8. Most
+        clients close their connection after the first, as soon as their calls have finished.
+
+        Stop `accept` first, or clients would reconnect to this port.
+        """
+        for server in list(self._http2_servers):
+            server.announce_shutdown()
+        self._dispatcher.end_streams()
+        await self._wait_until_idle(timeout_s / 2)
+        for server in list(self._http2_servers):
+            server.refuse_new_streams()
+        await self._wait_until_idle(timeout_s / 2)
+        await self._dispatcher.abort_all()
         for connection in list(self.connections.all):
             connection.close()
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.05)  # Allow a moment to flush their output.
         for connection in list(self.connections.all):
             connection.abort()
+
+    async def _wait_until_idle(self, timeout_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self._dispatcher.has_calls or any(
+                    server.connection in self.connections.all for server in self._http2_servers
+                ):
+                    await asyncio.sleep(0.01)
 
     async def _set_up_connection(self, sock: socket.socket, host: str) -> None:
         connection = self.connections.open(host, self._tls)
@@ -104,7 +130,13 @@ class PortServer:
             connection.abort()
 
     def _create_protocol(self, connection: EtcdConnection, is_http2: bool) -> asyncio.Protocol:
-        return Http2Server(connection, self._serve_stream) if is_http2 else self._json.protocol()
+        if not is_http2:
+            return self._json.protocol()
+        server = Http2Server(connection, self._serve_stream)
+        self._http2_servers.add(server)
+        if self._dispatcher.is_stopping:
+            asyncio.get_running_loop().call_soon(server.refuse_new_streams)
+        return server
 
     def _serve_stream(self, stream: Stream) -> Awaitable[None]:
         serve = serve_grpc if is_grpc(stream) else serve_json
