@@ -253,7 +253,10 @@ class MemoryPool:
     """
 
     _FULL = "requests, responses and open streams need more memory than --etcd-memory-max allows"
-    _SLOW = "the client is too slow, and other calls need its part of --etcd-memory-max"
+    _SLOW = (
+        "the client is too slow, and other calls need its memory; "
+        "if many readers share a slow link, raise --etcd-memory-max"
+    )
 
     def __init__(self, limit_bytes: int, clock: Callable[[], float] = monotonic) -> None:
         self.limit_bytes = limit_bytes

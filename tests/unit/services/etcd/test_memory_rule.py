@@ -341,3 +341,13 @@ async def test_stalled_renewals_outlast_a_large_stalled_read(pool: MemoryPool) -
     read.record_transfer(30 * MIB)
     await pool.reserve(MemoryAccount(pool), 60 * MIB)
     assert (renewals.is_closed, read.is_closed) == (False, True)
+
+
+def test_eviction_of_a_slow_client_names_the_remedy_for_a_shared_link() -> None:
+    pool = MemoryPool(LIMIT, clock := Mock(return_value=0))
+    reader = MemoryAccount(pool, on_evict := Mock())
+    reader.charge(LIMIT)
+    reader.begin_client_wait()
+    clock.return_value = 2 * ETCD_MAX_LAG_S
+    MemoryAccount(pool).charge(1)
+    assert "share a slow link, raise --etcd-memory-max" in on_evict.call_args.args[0]
