@@ -18,7 +18,7 @@ from dkv_services.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, RequestKind, 
 from dkv_services.etcd.errors import no_leader
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb
-from dkv_services.etcd.transport.call_memory import CallMemory
+from dkv_services.etcd.transport.connection import CallMemory
 
 _LEADERLESS_OPERATIONS = (ops.Members, ops.Status)
 _UNANSWERED_CODES = (Code.TIMEOUT, Code.CONNECTION_LOST)

@@ -52,8 +52,7 @@ from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import Method
 from dkv_services.etcd.proto.reflection import estimate_message_bytes
 from dkv_services.etcd.scheduler import TASK_OWNER
-from dkv_services.etcd.transport.call_memory import CallMemory
-from dkv_services.etcd.transport.connection import EtcdConnection, EtcdConnections
+from dkv_services.etcd.transport.connection import CallMemory, EtcdConnection, EtcdConnections
 from dkv_services.etcd.transport.response_body import ResponseBody
 
 T = TypeVar("T")

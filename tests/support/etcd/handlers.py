@@ -21,8 +21,7 @@ from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.port_client import PortClient
 from dkv_services.etcd.scheduler import FairLoop
 from dkv_services.etcd.settings import PortSettings
-from dkv_services.etcd.transport.call_memory import CallMemory
-from dkv_services.etcd.transport.connection import EtcdConnection, EtcdConnections
+from dkv_services.etcd.transport.connection import CallMemory, EtcdConnection, EtcdConnections
 from dkv_services.etcd.transport.response_body import ResponseBody
 
 

@@ -8,7 +8,7 @@ on the behavior of either library.
 A charge that exceeds the memory limit can close the connection. The user is unknown until one of
 the connection's calls has been authenticated. Until then the connection is unauthenticated, and
 shares one budget with all other such connections. It returns there when it has no valid credential
-left. Each call is charged according to its own credential (see `call_memory`).
+left. Each call is charged according to its own credential (see `CallMemory`).
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextvars import Context
 from ssl import SSLContext, SSLError
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from dkv._limits import KIB
 from dkv_services.etcd.auth.caller import EtcdCaller
@@ -25,11 +25,9 @@ from dkv_services.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv_services.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv_services.etcd.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS
 from dkv_services.etcd.logging_config import throttled_logger
+from dkv_services.etcd.memory import MemoryAccount, MemoryPool
 from dkv_services.etcd.scheduler import SLICE_S, TASK_OWNER, RunQueue
 from dkv_services.etcd.transport.tls import TlsSession, describe_handshake_error, issuer_name
-
-if TYPE_CHECKING:
-    from dkv_services.etcd.transport.call_memory import CallMemory
 
 IO_CHUNK_BYTES = 32 * KIB  # The size of the buffers of asyncio and aiohttp.
 # Size of one socket read. A busy user's input is parsed only every few turns, one read at a time,
@@ -551,3 +549,100 @@ class EtcdConnection(asyncio.BufferedProtocol, asyncio.Transport):
         if self._socket is None or self._is_closed:
             return default
         return self._socket.get_extra_info(name) or default
+
+
+class CallMemory:
+    """The memory of one call's task, headers and request. Call `start`, and finally `close`.
+
+    A connection's user says nothing about its next call: a proxy sends the calls of many clients on
+    one connection, and a credential can be revoked. So a call that proves no user has its own
+    account in the unauthenticated pool, whose eviction does not harm the connection's other calls.
+
+    Until its task has run for the first time, a call is charged to its connection. Most calls prove
+    their user in that step, so a flood of the unauthenticated pool cannot evict them.
+
+    Args:
+        connection: The call's connection.
+        cancel: Ends the call, if it is evicted from the unauthenticated pool.
+
+    Attributes:
+        caller: Who the call has proved to be, or None.
+        body: The account of a large request, which is kept in the same pool.
+    """
+
+    __slots__ = ("_account", "_cancel", "_size", "body", "caller", "connection")
+
+    def __init__(self, connection: EtcdConnection, cancel: Callable[[], None]) -> None:
+        self.connection = connection
+        self.caller: EtcdCaller | None = None
+        self.body: MemoryAccount | None = None
+        self._cancel: Callable[[], None] | None = cancel  # None once the call has ended.
+        self._account: MemoryAccount = connection.account
+        self._size = 0
+        connection.call_memories.add(self)
+        self.charge(CALL_BYTES)
+
+    @property
+    def pool(self) -> MemoryPool:
+        """The pool that pays for the call."""
+        return self._account.pool
+
+    def charge(self, size: int) -> None:
+        """Add `size` bytes, which may be negative. May evict the call or its connection."""
+        self._size += size
+        self._account.charge(size)
+
+    def start(self) -> None:
+        """Call this in the first step of the call's task. It runs `settle` after that step."""
+        asyncio.get_running_loop().call_soon(self.settle)
+
+    def settle(self) -> None:
+        """Move the call to the unauthenticated pool, unless it has proved a user."""
+        if self.caller is None and self._cancel and self._account is self.connection.account:
+            pool = self.connection.unauthenticated_pool
+            self._move_to(MemoryAccount(pool, self._evict, self.connection.account))
+
+    def assign(self, caller: EtcdCaller, budget: Budget) -> None:
+        """Charge the call and its connection to the user that the call has proved.
+
+        Raises:
+            EtcdError: The user has too many connections.
+            ConnectionResetError: The connection is closed.
+        """
+        self.connection.assign(budget)
+        self.caller = caller
+        if self._account is not self.connection.account:
+            self._move_to(self.connection.account)
+        elif self.body is not None:
+            self.body.move_to_pool(self.pool)
+
+    def unassign(self) -> None:
+        """Undo `assign` for the call, because its credential is no longer valid."""
+        self.caller = None
+        self.settle()
+
+    def close(self) -> None:
+        """Release all charges."""
+        self._release()
+        self._size = 0
+        self._cancel = None
+        self.connection.call_memories.remove(self)
+
+    def _move_to(self, account: MemoryAccount) -> None:
+        self._release()
+        self._account = account
+        account.charge(self._size)
+        if self.body is not None:
+            self.body.move_to_pool(account.pool)
+
+    def _release(self) -> None:
+        if self._account is self.connection.account:
+            self._account.charge(-self._size)
+        else:
+            self._account.close()
+
+    def _evict(self, reason: str) -> None:
+        host = self.connection.host or "a client"
+        throttled_logger.warning("aborted a request from %s: %s", host, reason)
+        assert self._cancel is not None
+        self._cancel()

@@ -18,8 +18,7 @@ from dkv._limits import KIB, MIB
 from dkv_services.etcd.limits import ETCD_MAX_HEADER_BYTES
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.memory import MemoryAccount
-from dkv_services.etcd.transport.call_memory import CallMemory
-from dkv_services.etcd.transport.connection import EtcdConnection
+from dkv_services.etcd.transport.connection import CallMemory, EtcdConnection
 from dkv_services.etcd.transport.request_buffer import RequestBuffer
 from dkv_services.etcd.transport.response_body import ResponseBody
 

@@ -21,7 +21,7 @@ from dkv_services.etcd.errors import (
 )
 from dkv_services.etcd.proto.methods import METHODS, Method
 from dkv_services.etcd.proto.reflection import estimate_message_bytes
-from dkv_services.etcd.transport.call_memory import CallMemory
+from dkv_services.etcd.transport.connection import CallMemory
 from dkv_services.etcd.transport.json_codec import dump, from_json, write_json
 from dkv_services.etcd.transport.request_buffer import RequestBuffer
 from dkv_services.etcd.transport.response_body import ResponseBody

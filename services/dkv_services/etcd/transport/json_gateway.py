@@ -23,8 +23,7 @@ from dkv_services.etcd.errors import (
 )
 from dkv_services.etcd.limits import ETCD_MAX_HEADER_BYTES
 from dkv_services.etcd.proto.methods import Method
-from dkv_services.etcd.transport.call_memory import CallMemory
-from dkv_services.etcd.transport.connection import IO_CHUNK_BYTES, EtcdConnection
+from dkv_services.etcd.transport.connection import IO_CHUNK_BYTES, CallMemory, EtcdConnection
 from dkv_services.etcd.transport.json_calls import (
     METHODS_BY_PATH,
     JsonExchange,

@@ -15,7 +15,7 @@ from dkv_services.etcd.limits import ETCD_SMALL_MESSAGE_BYTES
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.memory import MemoryAccount
 from dkv_services.etcd.proto.methods import Method
-from dkv_services.etcd.transport.call_memory import CallMemory
+from dkv_services.etcd.transport.connection import CallMemory
 
 T = TypeVar("T")
 
