@@ -185,11 +185,11 @@ async def test_credentials_are_not_rejected_for_being_newer_than_a_short_outage(
     async with secured_port(port) as etcd:
         await etcd("", "Auth.Authenticate", name="old", password="sesame")
         async with outage(etcd.node):
-            put = etcd.start("new", "KV.Put").request_with(key=b"k")
+            watch = etcd.start("new", "Watch.Watch").request_with(create_request={"key": b"k"})
             login = etcd.start("", "Auth.Authenticate").request_with(name="web", password="sesame")
             assert await etcd("", "Auth.Authenticate", name="old", password="sesame")
             await let_calls_run(etcd.node)
             await port.kv.access.grant("new", write="k")
             await port.kv.access.user_add("web", cheap_hash("sesame"))
-        assert await put.response()
+        assert not (await watch.response()).canceled
         assert (await login.response()).token
