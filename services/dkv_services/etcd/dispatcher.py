@@ -324,6 +324,9 @@ class Dispatcher:
         token = running.metadata.token
         memory = running.metadata.memory
         connection = memory.connection
+        if self._authenticator.allows_anonymous:
+            # Anybody is a user, so the call may use their memory while its credential is checked.
+            memory.assign(EtcdCaller(), self.budgets.for_user(connection.account.budget.user or ""))
         caller = await self._authenticator.authenticate(name, token, connection)
         # A public method needs no credential, but one that it carries protects it from floods.
         payer = caller

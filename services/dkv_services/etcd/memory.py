@@ -26,6 +26,7 @@ _PRESSURE_FRACTION = 1 / 4
 _READS_FRACTION = 3 / 4
 _EVENTS_FRACTION = 7 / 8
 _SLOW_FRACTION = 1 / 8
+_PROXY_FRACTION = 1 / 8
 _WRITES_FRACTION = 1 / 32  # As received.
 # Eviction sorts accounts, so it frees a little extra in order to run less often.
 _AFTER_EVICTION_FRACTION = 31 / 32
@@ -453,7 +454,14 @@ class UnauthenticatedPool(MemoryPool):
         totals = Counter[object]()
         for account in accounts:
             totals[account.client or account] += account.used_bytes
-        return sorted(accounts, key=lambda one: totals[one.client or one] <= _LOGIN_BYTES)
+
+        def is_modest(account: MemoryAccount) -> bool:
+            client = account.client or account
+            # A user's connection may be a proxy's, which carries the logins of many clients.
+            share = _LOGIN_BYTES if client in self.accounts else self.limit_bytes * _PROXY_FRACTION
+            return totals[client] <= share
+
+        return sorted(accounts, key=is_modest)
 
 
 @contextmanager

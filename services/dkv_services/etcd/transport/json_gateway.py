@@ -19,7 +19,6 @@ from dkv_services.etcd.errors import (
     INVALID_ARGUMENT,
     EtcdError,
     message_too_large,
-    server_stopped,
 )
 from dkv_services.etcd.limits import ETCD_MAX_HEADER_BYTES
 from dkv_services.etcd.proto.methods import Method
@@ -105,8 +104,8 @@ class JsonGateway:
         metadata = None
         try:
             metadata = parse_metadata(memory, method, request.headers)
-            if self._dispatcher.is_stopping:  # HTTP/1.1 has no GOAWAY, so an error must do its job.
-                raise server_stopped()
+            if self._dispatcher.is_stopping:  # HTTP/1.1 has `Connection: close` for a GOAWAY.
+                exchange.response.force_close()
             await self._dispatcher.serve(method, metadata, exchange)
             return exchange.response
         except ConnectionError:

@@ -139,6 +139,46 @@ async def test_flood_of_unproved_calls_spares_the_other_calls_of_a_proxy(port: P
 
 
 @with_port
+async def test_logins_through_a_proxy_survive_a_direct_flood(port: PortFixture) -> None:
+    async with wired_port(port) as etcd:
+        etcd.unauthenticated.limit_bytes = 100 * CALL_BYTES
+        proxy = await etcd.connect("app")
+
+        async def flood(connections: int) -> None:
+            for _ in range(connections):
+                client = WiredClient(etcd.connections)
+                for _ in range(5):
+                    client.begin(_UNPROVED_CALLS["public method"])
+                await etcd.settle()
+
+        await flood(16)
+        logins = [proxy.begin(raw.header_block("Auth.Authenticate")) for _ in range(8)]
+        await flood(5)
+        credentials = raw.encode_request("Auth.Authenticate", {"name": "web", "password": "sesame"})
+        for login in logins:
+            proxy.send(raw.frame(raw.DATA, raw.END_STREAM, login, credentials))
+        assert [await proxy.status(login) for login in logins] == [0] * 8
+
+
+@with_port
+async def test_call_on_an_open_port_waits_for_its_token_in_the_users_memory(
+    port: PortFixture,
+) -> None:
+    async with secured_port(port, is_open=True) as secured:
+        etcd = Port(secured.node.singleton(Dispatcher), {})
+        client = await etcd.connect()
+        is_checked = asyncio.Event()
+        with patch.object(secured.node.singleton(Authenticator), "refresh", is_checked.wait):
+            put = client.call("KV.Put", "from before auth disable", key=b"k", value=b"v")
+            await etcd.settle()
+            assert etcd.unauthenticated.used_bytes == 0
+            is_checked.set()
+            assert await client.status(put) == 0
+        client.connection.abort()
+        await etcd.settle()
+
+
+@with_port
 async def test_revoked_client_keeps_none_of_the_users_memory(port: PortFixture) -> None:
     async with wired_port(port) as etcd:
         revoked = await etcd.connect(common_name="web")

@@ -99,11 +99,13 @@ async def test_streams_end_at_once_and_long_calls_at_the_timeout(
 
 
 @in_virtual_time
-async def test_http1_call_is_rejected_without_effect(server: PortServer, kv: FakeNode) -> None:
+async def test_http1_call_is_served_and_its_connection_closed(
+    server: PortServer, kv: FakeNode
+) -> None:
     WiredClient(server.connections)
     client = WiredClient(server.connections, preface=b"")
     shutdown = await begin_shutdown(server)
     client.send(b'POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 14\r\n\r\n{"key":"aw=="}')
     await shutdown
-    assert client.socket.output.startswith(b"HTTP/1.1 503")
-    assert not kv.written_keys
+    assert client.socket.output.startswith(b"HTTP/1.1 200")
+    assert b"Connection: close" in client.socket.output
