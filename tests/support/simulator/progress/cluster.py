@@ -117,9 +117,14 @@ class Conditions(NamedTuple):
         return _SYNCS_PER_WRITE * max((max(*log, *state) for log, state in self.disks), default=0)
 
     @property
+    def has_unequal_disks(self) -> bool:
+        """Whether some members may lag behind the others, so that their clients move on."""
+        return len(set(self.disks)) > 1
+
+    @property
     def max_sends(self) -> int:
-        """How often a payload may be sent. A client leaves a node whose disk lags behind."""
-        return 2 if len(set(self.disks)) > 1 else 1
+        """How often each payload of a workload may be sent, on average."""
+        return 2 if self.has_unequal_disks else 1
 
     @property
     def timing(self) -> Timing:

@@ -101,8 +101,10 @@ def slow_backup(conditions: Conditions) -> None:
         reader.run(reader.kv.execute(ops.Snapshot()))
         cluster.world.run(10 * SECOND)
         received_bytes = reader.engine.received_bytes
-        # More would not arrive before the heartbeat of a real connection times out.
-        cluster.require(MIB < received_bytes < 3 * MIB, f"{received_bytes:,} bytes were read")
+        # More would not arrive before the heartbeat of a real connection times out. But each node
+        # that lags makes the client ask the next one, and still replies.
+        limit_bytes = 3 * MIB * (conditions.size if conditions.has_unequal_disks else 1)
+        cluster.require(MIB < received_bytes < limit_bytes, f"{received_bytes:,} bytes were read")
 
 
 def lone_renewals(conditions: Conditions) -> None:
