@@ -197,6 +197,14 @@ class _RunningCall:
             self.abort(EtcdError(UNAVAILABLE, _TIMED_OUT))
 
 
+def _deadline_error(method: Method) -> EtcdError:
+    """Return the error for a call whose client's deadline has passed."""
+    if method.name == _RANGE_METHOD or method.name in LONG_LIVED_METHODS:
+        return EtcdError(DEADLINE_EXCEEDED, "context deadline exceeded")
+    # If Go's client gets DEADLINE_EXCEEDED before its own timer fires, it repeats even a write.
+    return EtcdError(UNAVAILABLE, _TIMED_OUT)
+
+
 class Dispatcher:
     """Runs the port's calls.
 
@@ -255,9 +263,7 @@ class Dispatcher:
         elif isinstance(error, RequestError):
             status = to_etcd_error(error)
         elif running.deadline.expired():
-            status = running.abort_error or EtcdError(
-                DEADLINE_EXCEEDED, "context deadline exceeded"
-            )
+            status = running.abort_error or _deadline_error(running.method)
         else:
             _log_internal_error(running.method, error)
             status = EtcdError(INTERNAL, "etcdserver: dkv: internal error; see the node's log")

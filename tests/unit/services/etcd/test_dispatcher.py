@@ -12,7 +12,12 @@ from msgspec.structs import replace
 
 from dkv_services.etcd.budgets import ResourceAccount
 from dkv_services.etcd.dispatcher import CallMetadata, Dispatcher
-from dkv_services.etcd.errors import OUT_OF_RANGE, RESOURCE_EXHAUSTED, UNAVAILABLE
+from dkv_services.etcd.errors import (
+    DEADLINE_EXCEEDED,
+    OUT_OF_RANGE,
+    RESOURCE_EXHAUSTED,
+    UNAVAILABLE,
+)
 from dkv_services.etcd.handlers.registry import unsupported_method_error
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import METHODS
@@ -51,6 +56,23 @@ async def test_linearizable_read_fails_when_leader_is_lost(port: PortFixture) ->
     await asyncio.gather(*others)
     abort_task.cancel()
     await asyncio.wait([abort_task])
+
+
+@with_port
+async def test_write_past_its_deadline_gets_a_code_that_clients_do_not_retry(
+    port: PortFixture,
+) -> None:
+    dispatcher = Dispatcher(port.node)
+    connection = make_connections(dispatcher.budgets).open()
+    port.cluster.disconnect(port.node.kv)
+    for method, request, code in (
+        ("KV.Put", pb.PutRequest(key=b"k"), UNAVAILABLE),
+        ("KV.Range", pb.RangeRequest(key=b"k"), DEADLINE_EXCEEDED),
+    ):
+        metadata = CallMetadata(memory_on(connection), "", "", 0, needs_leader=False)
+        call = dispatcher.serve(METHODS[method], metadata, FakeExchange(request))
+        assert (await expect_error(call))[0] == code
+    port.cluster.reconnect(port.node.kv)
 
 
 @with_port
