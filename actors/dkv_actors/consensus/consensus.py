@@ -62,6 +62,7 @@ from dkv_actors.core.raft.core import (
     RoleChangeEvent,
 )
 from dkv_actors.core.raft.log_writer import WriteRequest
+from dkv_actors.core.raft.member_health import replication_timeout_us
 from dkv_actors.core.raft.roles import Leader
 
 NON_RAFT_MESSAGES = frozenset(
@@ -293,7 +294,7 @@ class Consensus:
     def _begin_shutdown(self) -> None:
         """Give a leader time to transfer its leadership. Any other node stops at once."""
         raft = self._raft
-        timeout_us = raft.timing.election_us_max if isinstance(raft.role, Leader) else 0
+        timeout_us = replication_timeout_us(raft) if isinstance(raft.role, Leader) else 0
         self._shutdown_deadline_us = raft.now.us + timeout_us
 
     def _give_up_leadership(self) -> None:

@@ -118,6 +118,17 @@ def test_in_flight_writes_complete_during_shutdown(seed: int) -> None:
     assert all(world.wait_for_outcome(request_id).ok for request_id in request_ids)
 
 
+def test_leader_waits_for_a_successor_whose_disk_is_slow() -> None:
+    world, leader, followers = start_cluster(1, THREE_NODES)
+    for name in followers:
+        world.nodes[name].sync_us = (600 * MS, 600 * MS)
+    for _ in range(60):  # A follower's clients keep the log busy.
+        world.submit(followers[0], "put", key=b"k", value=b"v")
+        world.run(25 * MS)
+    world.stop(leader)
+    assert any(world.nodes[name].raft.counters.get("transfer_elections") for name in followers)
+
+
 def test_leader_without_successor_still_shuts_down() -> None:
     world, leader, followers = start_cluster(1, THREE_NODES)
     for name in followers:
