@@ -32,6 +32,11 @@ def _parse_args() -> argparse.Namespace:
     return parser.parse_args()
 
 
+def _hide_log() -> None:
+    """Keep the clients' warnings from burying the results. Some scenarios still read them."""
+    logging.getLogger().addHandler(logging.NullHandler())
+
+
 def _search(name: str, wide_seeds: int = 0) -> Detection:
     if wide_seeds:
         return detect(BY_NAME[name]._replace(profile=run_seed), 1, wide_seeds)
@@ -57,8 +62,7 @@ def main() -> int:
         print(_show(args.show))
         return 0
     seeds = {}
-    # The warnings of simulated clients would bury the results.
-    with ProcessPoolExecutor(args.jobs, initializer=logging.disable) as pool:
+    with ProcessPoolExecutor(args.jobs, initializer=_hide_log) as pool:
         searches = {name: pool.submit(_search, name, args.wide) for name in args.names or BY_NAME}
         for name, search in searches.items():
             try:

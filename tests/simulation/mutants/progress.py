@@ -77,7 +77,11 @@ PROGRESS = (
         "retries_bypass_window",
         "After a leader change, a whole bulk load queues up on the links.",
         _run(workloads.transfer_during_bulk_load, _SLOW),
-        (Edit(ClientWrites, "retry", "_enqueue(request, is_urgent=True)", "_propose([request])"),),
+        (
+            Edit(ClientWrites, "retry", "_enqueue(request, is_urgent=True)", "_propose([request])"),
+            # The pause would keep most of the load from becoming retries.
+            Edit(ClientWrites, "handle_rejection", "self._paused_until_us = retry_us", "pass"),
+        ),
     ),
     Mutant(
         "entries_sent_to_full_disk",
