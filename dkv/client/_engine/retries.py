@@ -882,11 +882,13 @@ class RetryEngine:
 
     def _back_off(self, group: CallGroup, endpoint: int, error: RequestError) -> None:
         self.health.record_retry(group, error.code, self.now_us)
-        # A follower whose own disk is full rejects writes that the others would accept.
-        may_be_full = error.code is Code.DISK_LOW and not self.nodes.is_leader(endpoint)
-        if error.retry == "other" or error.code is Code.NO_LEADER or may_be_full:
+        if error.retry == "other" or error.code is Code.NO_LEADER:
             group.record_failure(endpoint)
             self.nodes.forget_if_leader(endpoint)
+        elif error.code is Code.DISK_LOW and not self.nodes.is_leader(endpoint):
+            # A follower whose own disk is full rejects writes that the others would accept.
+            group.record_failure(endpoint)
+            self.nodes.avoid(endpoint, self.now_us)
         elif error.code is Code.BUSY and not group.is_write:
             # Any node can take over a read from a busy one, but a write always needs the leader.
             group.record_failure(endpoint)
