@@ -9,6 +9,7 @@ keys.
 
 from msgspec.structs import replace
 
+from dkv._limits import SECOND
 from dkv._protocol.status import ConsensusStatus
 from dkv_actors.consensus.policies import Policies
 from dkv_actors.core.cluster import bootstrap_guard
@@ -83,6 +84,7 @@ NON_RAFT_MESSAGES = frozenset(
 
 # To bound the size of a frame, it contains at most one of these messages.
 _LARGE_MESSAGES = frozenset({AppendEntries, Propose, Chunk})
+_MAX_SHUTDOWN_US = 8 * SECOND  # The node gives up on an actor that takes 10 s to stop.
 
 
 class Consensus:
@@ -295,13 +297,16 @@ class Consensus:
         """Give a leader time to transfer its leadership. Any other node stops at once."""
         raft = self._raft
         timeout_us = replication_timeout_us(raft) if isinstance(raft.role, Leader) else 0
-        self._shutdown_deadline_us = raft.now.us + timeout_us
+        self._shutdown_deadline_us = raft.now.us + min(timeout_us, _MAX_SHUTDOWN_US)
 
     def _give_up_leadership(self) -> None:
         raft = self._raft
         if isinstance(raft.role, Leader):
             transfer.hand_over_before_shutdown(raft, raft.role)
         else:
+            # The successor has caught up, and only its election is left to wait for.
+            election_end_us = raft.now.us + raft.timing.election_us_max
+            self._shutdown_deadline_us = min(self._shutdown_deadline_us, election_end_us)
             # This node still votes, but must not win, or its exit would cause another election.
             raft.role.reschedule_election(self._shutdown_deadline_us + raft.timing.election_us_min)
 

@@ -4,6 +4,7 @@ import pytest
 
 from dkv._limits import MS, SECOND
 from dkv_actors.core.messages.messages import Hello, PreVote, RequestVote, VoteResponse
+from dkv_actors.core.timing import Timing
 from tests.support.protocol.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World, accept_all
@@ -127,6 +128,20 @@ def test_leader_waits_for_a_successor_whose_disk_is_slow() -> None:
         world.run(25 * MS)
     world.stop(leader)
     assert any(world.nodes[name].raft.counters.get("transfer_elections") for name in followers)
+
+
+@pytest.mark.parametrize(("election_ms", "limit_ms"), [(500, 1_200), (8_400, 9_000)])
+def test_leader_does_not_wait_long_for_a_successor_that_stops_too(
+    election_ms: int, limit_ms: int
+) -> None:
+    election_us = election_ms * MS
+    world = World(1, timing=Timing(100 * MS, election_us, 2 * election_us, 2 * election_us))
+    leader = world.serve()
+    world.run(SECOND)
+    world.peer_filter = lambda _sender, _receiver, msg: type(msg) not in (VoteResponse, PreVote)
+    start_us = world.now_us
+    world.stop(leader)
+    assert world.now_us - start_us < limit_ms * MS
 
 
 def test_leader_without_successor_still_shuts_down() -> None:
