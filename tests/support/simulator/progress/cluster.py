@@ -112,9 +112,13 @@ class Conditions(NamedTuple):
         )
 
     @property
+    def slowest_sync_us(self) -> int:
+        return max((max(*log, *state) for log, state in self.disks), default=0)
+
+    @property
     def disk_delay_us(self) -> int:
         """The longest that the disks can delay a write."""
-        return _SYNCS_PER_WRITE * max((max(*log, *state) for log, state in self.disks), default=0)
+        return _SYNCS_PER_WRITE * self.slowest_sync_us
 
     @property
     def has_unequal_disks(self) -> bool:

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random
+from statistics import mean, median
 from typing import Any
 
 from dkv import Do
@@ -123,16 +124,19 @@ def lone_renewals(conditions: Conditions) -> None:
             process.start(_renew_forever(process.kv, lease, number / crowd_size))
 
         def measure_us(call: Callable[[], Awaitable[object]]) -> int:
-            start_us = world.now_us
+            durations_us = []
             for _ in range(count):
+                start_us = world.now_us
                 cluster.run(call())
-            return (world.now_us - start_us) // count
+                durations_us.append(world.now_us - start_us)
+            # On slow disks, a few calls meet a checkpoint or a node that lags.
+            return int((median if conditions.disks else mean)(durations_us))
 
         put_us = measure_us(lambda: kv.put("k", "v"))
         renewal_us = measure_us(lambda: kv.lease_renew(lease))
         # A renewal that joins the crowd's is delayed by no more than it takes itself.
         limit_us = (2 if crowd_size else 1.1) * put_us + 5 * MS
-        limit_us += conditions.disk_delay_us / 4  # Slow disks make the two averages vary.
+        limit_us += conditions.slowest_sync_us
         cluster.require(renewal_us <= limit_us, f"renewal: {renewal_us} µs, put: {put_us} µs")
 
         log = world.nodes[cluster.leader].raft.log
