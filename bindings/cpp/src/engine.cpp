@@ -443,9 +443,7 @@ void Engine::switch_credentials() {
   if (is_same_key) return;
   session_.reset();
   for (const auto& message : active_) {
-    if (!message->session || message->uncertain_attempts > 0) continue;
-    message->session->unsettled.erase(message->first_sequence);
-    message->session.reset();
+    if (message->session && message->uncertain_attempts == 0) message->leave_session();
   }
 }
 

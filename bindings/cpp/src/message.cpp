@@ -81,6 +81,11 @@ void Message::record_attempt(std::uint64_t id, TimePoint now) {
   if (session) session->last_used = now;
 }
 
+void Message::leave_session() {
+  session->unsettled.erase(first_sequence);
+  session.reset();
+}
+
 Message::RetryDecision Message::record_failure(std::uint64_t id, const Failure& failure) {
   last_failure = failure;
   if (failure.applied == "no") --uncertain_attempts;
@@ -88,7 +93,7 @@ Message::RetryDecision Message::record_failure(std::uint64_t id, const Failure& 
   if (failure.applied == "yes") return RetryDecision::fail;
   if (current_attempt != 0) return RetryDecision::wait;
   if (session && uncertain_attempts == 0 && failure.code == "session_lost") {
-    session.reset();  // No attempt was applied, so it is safe to retry in a new session.
+    leave_session();  // No attempt was applied, so it is safe to retry in a new session.
     return RetryDecision::retry;
   }
   const bool retryable = failure.is_outage();

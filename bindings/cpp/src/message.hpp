@@ -73,6 +73,8 @@ struct Message {
   std::string frame(std::uint64_t id, TimePoint now) const;
   // Records that an attempt was sent.
   void record_attempt(std::uint64_t id, TimePoint now);
+  // Gives up the session's sequence numbers, under which no attempt may have been applied.
+  void leave_session();
 
   enum class RetryDecision { fail, retry, wait };
   // Records a failed attempt, and decides whether to fail, retry or wait for a newer attempt.

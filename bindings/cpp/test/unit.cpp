@@ -132,13 +132,17 @@ void outcomes_are_merged_over_attempts() {
 void uncertain_writes_keep_their_session() {
   for (const int attempts : {1, 2}) {
     auto request = message(dkv::Kind::session_write);
-    request.session = std::make_shared<dkv::Session>();
+    const auto session = std::make_shared<dkv::Session>();
+    request.session = session;
+    request.first_sequence = 1;
+    session->unsettled = {1};
     for (int id = 1; id <= attempts; ++id)
       request.record_attempt(static_cast<std::uint64_t>(id), {});
     const auto decision = request.record_failure(static_cast<std::uint64_t>(attempts),
                                                  failure("session_lost", "no", "never"));
     const bool retried = decision == dkv::Message::RetryDecision::retry && !request.session;
     check(retried == (attempts == 1), "another session only if no attempt may have arrived");
+    check(session->unsettled.empty() == retried, "no write waits for one that left its session");
   }
 }
 

@@ -860,7 +860,7 @@ class RetryEngine:
         is_unauthenticated = error.code is Code.CERTIFICATE_REQUIRED and bool(self._certificate)
         is_denied = error.code is Code.DENIED and (error.applied == "no" or group.is_retry_safe)
         if is_session_lost and group.session == self._session.id:
-            self._session.id = 0
+            self._session.end()
         if group.immediate_retries >= _MAX_IMMEDIATE_RETRIES:
             return False
         if (

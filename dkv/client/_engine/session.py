@@ -31,9 +31,14 @@ class SessionSequence:
 
     def begin(self, session_id: int, ttl_us: int, now_us: int) -> None:
         """Switch to a new session, which expires `ttl_us` after its last use."""
+        self.end()
         self.id = session_id
         self._ttl_us = ttl_us
         self._last_used_us = now_us
+
+    def end(self) -> None:
+        """Forget the session. Its writes no longer count as in flight, or hold others back."""
+        self.id = 0
         self._next_sequence = 1
         self._barrier_sequence = 1
         self._in_flight.clear()

@@ -470,6 +470,17 @@ def test_session_lost_on_retry_is_uncertain() -> None:
     assert client.error.code is Code.SESSION_LOST
 
 
+def test_writes_of_a_lost_session_hold_no_others_back() -> None:
+    client = ClientHarness()
+    client.put()
+    client.wait(1_600 * MS)
+    client.retries.add_barrier()
+    client.reject(client.take("put"), Code.SESSION_LOST)
+    assert client.retries.barrier_wait_us == 0
+    client.retries.add_barrier()  # As a lease does when its grant is uncertain.
+    assert client.retries.barrier_wait_us == 0
+
+
 def test_possibly_applied_write_never_moves_to_new_session() -> None:
     """Of two in-flight writes, only the one that is definitely rejected changes its session."""
     client = ClientHarness()
