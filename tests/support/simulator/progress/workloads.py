@@ -333,7 +333,9 @@ def watch_lagging_node(conditions: Conditions) -> None:
         # The node may just reach an earlier index in time, and then lags for as long again.
         world.run(2 * max(WATCH_LEADERLESS_US, world.timing.election_us_max) + SECOND)
         outcome = world.get_outcome(request_id)
-        is_told = outcome and (outcome.code == "no_leader" or "new" in repr(outcome.result))
+        # The node is "not_ready" if its disk stalled before it had applied the bootstrap.
+        has_moved = outcome and outcome.code in ("no_leader", "not_ready")
+        is_told = has_moved or (outcome and "new" in repr(outcome.result))
         cluster.require(is_told, f"the watch has neither moved nor seen the change: {outcome}")
 
 
