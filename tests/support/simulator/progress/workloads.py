@@ -179,8 +179,10 @@ def rejoin(conditions: Conditions) -> None:
             if name not in (cluster.leader, *cluster.followers):
                 world.call_admin(cluster.leader, "member_remove", name=name)
         world.run_until(lambda: world.nodes[cluster.leader].raft.log.base.index > 10)
-        world.wipe(member)
+        world.crash(member)
         world.call_admin(cluster.leader, "member_remove", name=member)
+        # Until now, the invariants need its disk to check the acknowledgements still in flight.
+        world.wipe(member)
 
         async def overwrite() -> None:
             last_job = "none"
