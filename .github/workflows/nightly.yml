@@ -65,7 +65,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with:
-          fetch-depth: 0 # some tests run an earlier release
+          fetch-depth: 0 # the upgrade test runs the previous release
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
         with:
@@ -107,7 +107,6 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with:
-          fetch-depth: 0
           persist-credentials: false
       - uses: azure/setup-helm@v5
         with:

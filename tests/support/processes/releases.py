@@ -6,6 +6,8 @@ from pathlib import Path
 from tests.support.processes.cluster import NODE_COMMAND, Cluster
 
 ROOT = Path(__file__).resolve().parents[3]
+# The latest release before this version (1.0.0), from which the nightly tests upgrade.
+PREVIOUS_RELEASE = "b4cad334a14a232fb50ad3c0219285ac4de5b845"
 
 
 def use_source(cluster: Cluster, source: Path | None, *names: str) -> None:
@@ -16,8 +18,12 @@ def use_source(cluster: Cluster, source: Path | None, *names: str) -> None:
 
 def node_command_for(source: Path) -> list[str]:
     """Return the command that runs `dkv` from another source tree instead of the installed one."""
-    python_path = f"{source}:{source}/actors:{source}/services:{source}/cli"
-    return ["env", f"PYTHONPATH={python_path}", "PYTHONSAFEPATH=1", *NODE_COMMAND]
+    return ["env", f"PYTHONPATH={python_path_for(source)}", "PYTHONSAFEPATH=1", *NODE_COMMAND]
+
+
+def python_path_for(source: Path) -> str:
+    """Return the `PYTHONPATH` with which Python imports dkv from this source tree."""
+    return f"{source}:{source}/actors:{source}/services:{source}/cli"
 
 
 def has_commit(commit: str) -> bool:
@@ -29,11 +35,10 @@ def has_commit(commit: str) -> bool:
         return False
 
 
-def extract_commit(commit: str, directory: Path, *extra_paths: str) -> Path:
-    """Extract the packages and `extra_paths` of a commit into a new directory, and return it."""
+def extract_commit(commit: str, directory: Path) -> Path:
+    """Extract the packages of a commit into a new directory, and return it."""
     directory.mkdir()
-    paths = ["dkv", "actors", "services", "cli", *extra_paths]
-    command = ["git", "-C", str(ROOT), "archive", commit, *paths]
+    command = ["git", "-C", str(ROOT), "archive", commit, "dkv", "actors", "services", "cli"]
     archive = subprocess.run(command, check=True, capture_output=True)
     subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
     return directory

@@ -1,7 +1,7 @@
 """The checks of what a workload has observed. Each raises `AssertionError` on a violation."""
 
 from collections.abc import Iterable, Sequence
-from itertools import pairwise
+from itertools import groupby, pairwise
 from typing import NamedTuple
 
 from dkv_services.check.linearizability import KeyVerdict, RecordedOp, check
@@ -44,13 +44,15 @@ def check_watches(
 
     Args:
         logs: The watches, of which the first covers all keys.
-        revisions: The revisions that were watched. Each must consist of exactly one change.
+        revisions: The revisions that were watched.
         history: The operations during those revisions.
     """
     all_changes = logs[0].changes
-    for revision, change in zip(revisions, all_changes, strict=False):
-        assert change.revision == revision, f"a watch delivered {change} for revision {revision}"
-    assert len(all_changes) == len(revisions), f"a watch did not end at revision {revisions[-1]}"
+    batches = [list(batch) for _, batch in groupby(all_changes, lambda change: change.revision)]
+    for revision, batch in zip(revisions, batches, strict=False):
+        is_valid = batch[0].revision == revision and len({c.key for c in batch}) == len(batch)
+        assert is_valid, f"a watch delivered {batch} for revision {revision}"
+    assert len(batches) == len(revisions), f"a watch did not end at revision {revisions[-1]}"
     writes = (op for op in history if op.is_known and not op.is_read_only)
     missed = set(map(_change_made_by, writes)) - set(all_changes)
     assert not missed, f"a watch missed the acknowledged write {min(missed)}"

@@ -15,7 +15,9 @@ from typing import Any
 
 import msgspec
 
+from dkv import __version__
 from dkv.client import Client, Do
+from dkv.recipes import WorkQueue
 from dkv_services.check.linearizability.recorder import Recorder
 from tests.support.workload import native
 from tests.support.workload.checks import Hold
@@ -35,6 +37,7 @@ class Settings(msgspec.Struct):
         watches: Whether the first client also watches the store.
         contends: Whether the first client also contends for the workload's lock.
         own_lock: The name of a further lock, which the first client must never lose.
+        queue: The name of a work queue that the first client uses.
     """
 
     clients: list[dict[str, Any]]
@@ -42,14 +45,18 @@ class Settings(msgspec.Struct):
     watches: bool = False
     contends: bool = False
     own_lock: str | None = None
+    queue: str | None = None
 
 
 class Report(msgspec.Struct):
     """The observations of `Workload`. The write gap covers the time since the previous report."""
 
+    client_version: str
     acknowledged_puts: dict[str, str]
     errors: list[str]
     holds: list[Hold]
+    added_jobs: list[str]
+    finished_jobs: list[str]
     longest_write_gap_s: float
 
 
@@ -113,9 +120,12 @@ def workload_in(process: Popen[str], settings: Settings) -> Iterator[WorkloadPro
 
 def _print_report(workload: Workload, since_ns: int) -> None:
     report = Report(
+        client_version=__version__,
         acknowledged_puts=workload.acknowledged_puts(),
         errors=[repr(error) for error in workload.errors],
         holds=workload.holds,
+        added_jobs=workload.added_jobs,
+        finished_jobs=workload.finished_jobs,
         longest_write_gap_s=workload.longest_write_gap_s(since_ns),
     )
     print(msgspec.json.encode(report).decode(), flush=True)
@@ -136,6 +146,7 @@ def _main() -> None:
             [Recorder(client, number) for number, client in enumerate(clients)],
             watchers=[partial(native.watch, kv)] * 2 if settings.watches else [],
             contenders=[partial(native.hold_lock, kv)] if settings.contends else [],
+            queue=WorkQueue(kv, settings.queue) if settings.queue else None,
             max_pause_s=settings.max_pause_s,
         )
         stack.enter_context(workload)

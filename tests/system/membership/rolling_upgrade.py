@@ -1,11 +1,14 @@
-"""Test and time a rolling upgrade from an earlier commit to the working tree, under load.
+"""Test and time a rolling upgrade from an earlier commit to the working tree, and the way back.
 
     python -m tests.system.membership.rolling_upgrade COMMIT
 
-The old version bootstraps the cluster. After each node is upgraded, leadership is transferred to
-every node in turn. Meanwhile a client of each
-version runs the checked workload of the tests, with locks and watches. No call may fail, and every
-node must have every acknowledged write.
+This follows docs/operations/upgrade.md: it upgrades with the feature level held, rolls back, and
+then upgrades for good. After each node's restart, every node takes the lead in turn.
+
+Meanwhile, a client of each version runs the checked workload of the tests, with watches, locks and
+a shared work queue. None of their calls may fail. An etcd client runs the workload too, and may see
+errors, but no wrong result. The backup agent changes its version with the nodes. In the end, every
+node must have every acknowledged write, as must the backup when either version restores it.
 
 Each step prints its duration and the longest gap between two writes. With HEAD as the commit, this
 measures a rolling restart. The commit must be release 1.0.0 or later.
@@ -16,18 +19,26 @@ import os
 import subprocess
 import sys
 import tempfile
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from dkv._release import CURRENT_RELEASE
-from dkv.client import Client
+from dkv.recipes import WorkQueue
 from dkv_services.admin.monitoring.member_list import fetch_member_list
+from tests.support.backup.deployment import AgentProcess, EncryptedRepository, connection_flags
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
-from tests.support.processes.releases import ROOT, extract_commit, use_source
+from tests.support.processes.releases import ROOT, extract_commit, python_path_for, use_source
 from tests.support.waiting import wait_until
+from tests.support.workload import etcd
 from tests.support.workload.checks import check_mutual_exclusion
 from tests.support.workload.process import PYTHON_ARGUMENTS, Settings, WorkloadProcess, workload_in
+from tests.support.workload.runner import Workload
+
+QUEUE = "jobs"
 
 
 def checked_workload(
@@ -36,74 +47,156 @@ def checked_workload(
     """Run the workload with the client library from the source tree `source`."""
     process = subprocess.Popen(
         [sys.executable, *PYTHON_ARGUMENTS],
-        env=os.environ | {"PYTHONPATH": f"{source}:{source}/actors:{source}/services:{ROOT}"},
+        env=os.environ | {"PYTHONPATH": f"{python_path_for(source)}:{ROOT}"},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
     )
     client = cluster.client_options("writer") | {"endpoints": cluster.endpoints()}
     settings = Settings(
-        [client, client], max_pause_s=0.01, watches=True, contends=True, own_lock=f"held-by-{name}"
+        [client, client],
+        max_pause_s=0.05,
+        watches=True,
+        contends=True,
+        own_lock=f"held-by-{name}",
+        queue=QUEUE,
     )
     return workload_in(process, settings)
 
 
-def upgrade(cluster: Cluster, kv: Client, old: WorkloadProcess, new: WorkloadProcess) -> None:
-    operator = Operator(cluster)
-    for name in cluster.names:
-        role = "leader" if name == cluster.leader() else "follower"
-        with new.step(f"{role} {name} stops"):
-            assert cluster.stop(name) == {name: 0}
-        old.wait_for_progress()
-        use_source(cluster, None, name)
-        with new.step(f"{name} starts"):
-            cluster.serve(name)
-        for leader in cluster.names:
-            with new.step(f"{leader} takes the lead"):
-                while cluster.leader() != leader:
-                    operator.transfer(leader)
-            old.wait_for_progress()
-        versions = {member: info.version for member, info in operator.members().items()}
-        print(f"upgraded {name} and tested each node as leader; versions: {versions}", flush=True)
-    wait_until(
-        lambda: fetch_member_list(kv).feature_level == CURRENT_RELEASE.level,
-        "the feature level is raised",
-    )
-    old.wait_for_progress()
-    new.wait_for_progress()
+@contextmanager
+def etcd_workload(cluster: Cluster) -> Iterator[Workload]:
+    """Run the workload through the etcd ports. It contends for the same lock as the others."""
+    with ExitStack() as stack:
+        connections = [stack.enter_context(cluster.etcd.grpc(name)) for name in cluster.names]
+        writer, watcher, contender = (etcd.FailoverClient(connections, n) for n in range(3))
+        yield stack.enter_context(
+            Workload(
+                [etcd.EtcdRecorder(writer)],
+                watchers=[partial(etcd.watch, watcher)],
+                contenders=[partial(etcd.hold_lock, contender, etcd.acquire_with_service)],
+            )
+        )
 
 
-def verify(cluster: Cluster, old: WorkloadProcess, new: WorkloadProcess) -> str:
-    """Make the checks that involve both workloads, which have finished, and return a summary."""
-    errors = old.report.errors + new.report.errors
-    assert not errors, errors
-    holds = old.report.holds + new.report.holds
-    check_mutual_exclusion(holds)
-    puts = old.report.acknowledged_puts | new.report.acknowledged_puts
-    for name in cluster.names:
-        with cluster.client(name) as kv:
-            items = (item for item in kv.list("load/") if b"/once/" in item.key)
-            assert {item.key.decode(): item.text for item in items} == puts, f"{name} differs"
-    return f"{len(puts)} keys created, the lock acquired {len(holds)} times, and no call failed"
+@dataclass
+class Deployment:
+    """A cluster with its backup, and the workloads of an old, a new and an etcd client."""
+
+    cluster: Cluster
+    repository: EncryptedRepository
+    agent: AgentProcess
+    old: WorkloadProcess
+    new: WorkloadProcess
+    etcd: Workload
+
+    def install(self, source: Path, version: str, max_level: int | None) -> None:
+        """Restart the followers, the leader and the backup agent with another source tree."""
+        cluster = self.cluster
+        print(f"installing {version}" + (f" at level {max_level}" if max_level else ""), flush=True)
+        use_source(cluster, source)
+        use_commands(self.repository, source)
+        options = {"feature_level_max": str(max_level)} if max_level else {}
+        leader = cluster.leader()
+        for name in sorted(cluster.names, key=lambda name: name == leader):
+            with self.new.step(f"{'leader' if name == leader else 'follower'} {name} restarts"):
+                assert cluster.stop(name) == {name: 0}
+                self._wait_for_progress()
+                cluster.serve(name, **options)
+                wait_until(self._is_healthy, "`dkvctl health` succeeds")
+            self._pass_the_lead_around(leader)
+        self.agent.wait_until_caught_up()
+        self.agent.kill()
+        self.agent.start()
+        assert {member.version for member in Operator(cluster).members().values()} == {version}
+        self.repository.run("dkvctl", *connection_flags(cluster), "check", "hash")
+
+    def _is_healthy(self) -> bool:
+        return not self.repository.shell.ctl(*connection_flags(self.cluster), "health").returncode
+
+    def _pass_the_lead_around(self, last: str) -> None:
+        for name in sorted(self.cluster.names, key=lambda name: name == last):
+            with self.new.step(f"{name} takes the lead"):
+                while self.cluster.leader() != name:
+                    Operator(self.cluster).transfer(name)
+                self._wait_for_progress()
+
+    def _wait_for_progress(self) -> None:
+        self.old.wait_for_progress()
+        self.etcd.wait_for_progress()
+
+    def verify(self, old_source: Path) -> str:
+        """Check the finished workloads against each other and the data, and return a summary."""
+        old, new = self.old.report, self.new.report
+        errors = old.errors + new.errors
+        assert not errors, errors
+        holds = old.holds + new.holds + self.etcd.holds
+        check_mutual_exclusion(holds)
+        jobs = sorted(old.added_jobs + new.added_jobs)
+        assert sorted(old.finished_jobs + new.finished_jobs) == jobs, "a job did not run once"
+        with self.cluster.client() as kv:
+            assert WorkQueue(kv, QUEUE).count() == 0
+
+        puts = old.acknowledged_puts | new.acknowledged_puts | self.etcd.acknowledged_puts()
+        for name in self.cluster.names:
+            check_puts(self.cluster, name, puts)
+        self.agent.wait_until_caught_up()
+        for number, source in enumerate((old_source, ROOT)):
+            use_commands(self.repository, source)
+            directory = self.cluster.directory / f"restored-{number}"
+            with self.repository.restored_node(directory) as restored:
+                check_puts(restored, "n1", puts)
+        return (
+            f"{len(puts)} keys created, the lock acquired {len(holds)} times, {len(jobs)} jobs "
+            f"run, and no native call failed; {len(self.etcd.errors)} etcd calls failed"
+        )
+
+
+def use_commands(repository: EncryptedRepository, source: Path) -> None:
+    """Run the next `dkv` and `dkvctl` commands, including the agent, from this source tree."""
+    repository.shell.environment["PYTHONPATH"] = python_path_for(source)
+
+
+def check_puts(cluster: Cluster, name: str, puts: dict[str, str]) -> None:
+    with cluster.client(name) as kv:
+        stored = {item.key.decode(): item.text for item in kv.list("load/")}
+    assert puts.items() <= stored.items(), f"{cluster.data_dir(name)} lacks a write"
+
+
+def read_feature_level(cluster: Cluster) -> int:
+    with cluster.client() as kv:
+        return fetch_member_list(kv).feature_level
 
 
 def run(commit: str) -> None:
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        Cluster(Path(directory) / "nodes") as cluster,
-    ):
-        old_source = extract_commit(commit, Path(directory) / "earlier")
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        old_source = extract_commit(commit, directory / "earlier")
+        cluster = Cluster(directory / "nodes", etcd="http", options=["--etcd-open"])
+        stack.enter_context(cluster)
         use_source(cluster, old_source)
         cluster.serve()
-        with (
-            cluster.client() as kv,
-            checked_workload(cluster, "old", old_source) as old,
-            checked_workload(cluster, "new", ROOT) as new,
-        ):
-            old_level = fetch_member_list(kv).feature_level
-            upgrade(cluster, kv, old, new)
-        summary = verify(cluster, old, new)
-        print(f"Upgraded from level {old_level} to {CURRENT_RELEASE.level}: {summary}.")
+        old_version = Operator(cluster).members()["n1"].version
+        old_level = read_feature_level(cluster)
+        repository = EncryptedRepository(None, directory / "backup")
+        use_commands(repository, old_source)
+        with AgentProcess(repository, cluster) as agent:
+            with (
+                checked_workload(cluster, "old", old_source) as old,
+                checked_workload(cluster, "new", ROOT) as new,
+                etcd_workload(cluster) as etcd_client,
+            ):
+                assert old.report.client_version == old_version
+                deployment = Deployment(cluster, repository, agent, old, new, etcd_client)
+                deployment.install(ROOT, CURRENT_RELEASE.version, old_level)
+                deployment.install(old_source, old_version, old_level)
+                deployment.install(ROOT, CURRENT_RELEASE.version, None)
+                wait_until(
+                    lambda: read_feature_level(cluster) == CURRENT_RELEASE.level,
+                    "the feature level is raised",
+                )
+            summary = deployment.verify(old_source)
+        print(f"Upgraded from {old_version} to {CURRENT_RELEASE.version}: {summary}.")
 
 
 if __name__ == "__main__":

@@ -1,9 +1,11 @@
-"""The workload process, on which the rolling upgrade and the Kubernetes tests rely."""
+"""The rolling upgrade from the previous release, and the workload process on which it relies."""
+
+import os
 
 import pytest
 
 from tests.support.processes.cluster import Cluster
-from tests.support.processes.releases import ROOT, has_commit
+from tests.support.processes.releases import PREVIOUS_RELEASE, ROOT, has_commit
 from tests.system.membership import rolling_upgrade
 
 
@@ -18,7 +20,9 @@ def test_lost_write_fails_the_caller(node: Cluster, capfd: pytest.CaptureFixture
 
 
 @pytest.mark.nightly
-def test_rolling_restart_fails_no_call() -> None:
-    if not has_commit("HEAD"):
-        pytest.skip("the git history is not available")
-    rolling_upgrade.run("HEAD")
+def test_upgrade_from_previous_release_and_back_loses_nothing() -> None:
+    if not has_commit(PREVIOUS_RELEASE):
+        # The scheduled workflow must not pass without this test.
+        give_up = pytest.fail if os.environ.get("CI") else pytest.skip
+        give_up(f"the git history lacks the previous release, commit {PREVIOUS_RELEASE}")
+    rolling_upgrade.run(PREVIOUS_RELEASE)
