@@ -1,7 +1,5 @@
 """Tests that leases expire on time and never early.
 
-docs/decisions/data-model.md lists the failure modes that these tests cover.
-
 The leader expires leases by appending an EXPIRE entry.
 """
 

@@ -1,7 +1,4 @@
-"""Tests that transactions are deterministic across replicas and stay within their limits.
-
-docs/decisions/data-model.md lists the failure modes that these tests cover.
-"""
+"""Tests that transactions are deterministic across replicas and stay within their limits."""
 
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests that watches deliver each change exactly once, at a bounded cost.
 
-docs/decisions/data-model.md lists the failure modes that these tests cover.
-
 The gateway accepts polls only while `LeaderAlive` messages show contact with a leader.
 """
 
