@@ -37,12 +37,12 @@ help:  ## List the targets.
 run: $(INSTALLED)-runtime  ## Start a secured three-node cluster on this machine (Ctrl-C stops it).
 	@$(BIN)/dkv local
 
-test: $(INSTALLED)-test  ## Unit tests, simulated clusters, and a smoke test with real nodes (a minute).
+test: $(INSTALLED)-test  ## Unit tests, simulated clusters, and a smoke test with real nodes (two minutes).
 	$(PYTEST) $(PARALLEL)
 
 # Tests with real processes get two workers on any machine. A file stays on one worker, because its
 # tests share clusters.
-ci: check  ## All that must pass before a merge; .ci/run first installs its tools (15 minutes).
+ci: check  ## All that must pass before a merge; .ci/run first installs its tools (30 minutes).
 	$(MAKE) test
 	$(PYTEST) --suite ci -m 'not alone' $(PARALLEL) --ignore tests/system
 	$(PYTEST) --suite ci -m 'not alone' -n 2 --dist loadfile tests/system

@@ -1,6 +1,6 @@
 # Pushing a tag vX.Y.Z publishes the image and the chart to the repository's registry, and creates
 # a release with the wheel, the source archive and the chart. If the repository variable
-# PUBLISH_TO_PYPI is true, it also publishes to PyPI. See CONTRIBUTING.md for the checklist.
+# PUBLISH_TO_PYPI is true, it also publishes to PyPI. See docs/releasing.md for the checklist.
 name: Release
 
 on:

@@ -97,7 +97,7 @@ subtrees:
       - file: docs/correctness
       - file: docs/benchmarks
       - file: CONTRIBUTING
-      - file: docs/first-release
+      - file: docs/releasing
       - file: SECURITY
       - file: docs/decisions/README
         entries:

@@ -31,6 +31,7 @@ PAGE_WEIGHTS = {
     "docs/reference/errors": 0.5,
     "docs/reference/guarantees": 0.6,
     "docs/reference/testing": 0.4,
+    "docs/releasing": 0.5,
 }
 
 
