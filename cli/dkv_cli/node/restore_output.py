@@ -12,7 +12,6 @@ from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.kv.revision_gaps import LONG_REVISION, clock_revision
 from dkv_cli.output import print_note
 from dkv_cli.progress import ProgressBar
-from dkv_services.backup import legacy
 from dkv_services.backup.file_format import BackupSummary
 from dkv_services.formatting.text import format_count, format_size, format_timestamp_ms
 from dkv_services.restore.member import RestoreResult, recommend_quota_mib
@@ -99,8 +98,7 @@ def _print_revisions(summary: BackupSummary) -> None:
 
 
 def _print_access(result: RestoreResult, *, is_reset: bool) -> None:
-    packed = result.backup.summary.header.access
-    access = unpack_access(packed)
+    access = unpack_access(result.backup.summary.header.access)
     users = format_count(len(access.users), "user")
     roles = format_count(len(access.roles), "role")
     revocations = format_count(len(access.revoked), "revocation")
@@ -116,10 +114,6 @@ def _print_access(result: RestoreResult, *, is_reset: bool) -> None:
             "passwords   still work, even with a new CA; if an intruder had access, use `dkv "
             "restore --reset-access`"
         )
-    if legacy.is_converted_access(packed):
-        click.echo(f"\n{legacy.describe_converted_access(packed)}\n")
-        for warning in legacy.list_access_warnings(packed):
-            print_note(f"warning: {warning}")
     if access.auth_enabled and not result.seed.trust_domain:
         print_note(
             "warning: the backup has authentication enabled, but a node with --insecure cannot "

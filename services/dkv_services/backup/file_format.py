@@ -10,12 +10,11 @@ kind (1 byte), length (4 bytes), content, and a CRC-32 of all three. Integers ar
 
 The CRCs locate corruption, and the hash detects changed, reordered or missing records. The sum of
 the version ids detects a backup that does not match the store it was taken from.
-
-The header of an older format is converted as it is read (`dkv_services.backup.legacy`).
 """
 
 import struct
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from hashlib import blake2b
 from typing import IO, Any, NamedTuple, Protocol, cast
 from zlib import crc32
@@ -34,7 +33,6 @@ from dkv_actors.core.kv.reads.backup import access_rules_tag
 from dkv_actors.core.kv.revision_gaps import Gap, merge_gaps
 from dkv_actors.core.kv.store import SUM_MASK
 from dkv_actors.core.kv.version import Version, last_compacted_id, pack_versions
-from dkv_services.backup import legacy
 from dkv_services.backup.batches import decode_batch
 
 OTHER_BACKUP_ADVICE = "Use another backup"
@@ -52,6 +50,17 @@ _TRAILER = 3
 
 class BackupError(Misconfigured):
     """A file is not a backup, is corrupt or inconsistent, or has an unsupported format."""
+
+
+class ObsoleteBackupError(Misconfigured):
+    """A backup was written by dkv 0.5. It is not damaged, so this is no `BackupError`."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"{name} was written by dkv 0.5, whose backups this version cannot read; restore it "
+            'with dkv 1.0.0, then upgrade or save a new snapshot (see "Move from an earlier '
+            'version" in CHANGELOG.md)'
+        )
 
 
 class BackupHeader(NamedTuple):
@@ -124,13 +133,14 @@ def header_from_metadata(metadata: BackupMetadata, timestamp_ms: int) -> BackupH
     return parse_header(asdict(metadata) | {"leases": leases, "timestamp_ms": timestamp_ms})
 
 
-def parse_stored_header(fields: Mapping[str, Any], format_number: int) -> BackupHeader:
-    """Like `parse_header`, for a header in any supported format."""
-    if format_number in legacy.SNAPSHOT_FORMATS:
-        return parse_header(legacy.convert_snapshot_header(fields))
-    if format_number != FORMAT:
-        raise ValueError(f"unsupported format {format_number}")
-    return parse_header(fields)
+def refuse_obsolete_header(packed: bytes, name: str) -> None:
+    """Raise `ObsoleteBackupError` if dkv 0.5 wrote this header of a snapshot or a segment.
+
+    The format number would not prove that, because a single flipped bit can lower it.
+    """
+    with suppress(ValueError, TypeError, RecursionError):
+        if "compacted" in unpack(packed):
+            raise ObsoleteBackupError(name)
 
 
 def parse_lease(lease: Any, ttl_ms: Any, owner: Any, *_future_fields: Any) -> BackupLease:
@@ -250,6 +260,11 @@ class RecordReader:
             raise self._error("the backup header is missing")
         return content
 
+    def _refuse_obsolete(self) -> None:
+        """Raise `ObsoleteBackupError` if that explains an unsupported first line."""
+        with suppress(BackupError):
+            refuse_obsolete_header(self._read_header(), self._name)
+
     def versions(self) -> Iterator[list[Version]]:
         """Yield the versions in batches, and verify the trailer after the last batch."""
         count = 0
@@ -320,7 +335,7 @@ class BackupReader(RecordReader):
 
     Attributes:
         header: The backup's header.
-        access_tag: The fingerprint of the access rules as they are stored, before any conversion.
+        access_tag: The fingerprint of the access rules.
         offset: The number of bytes read so far.
         digest: The verified hash, once `versions` is exhausted.
         warnings: What cannot be restored as it is. Always empty for dkv's own format.
@@ -329,30 +344,29 @@ class BackupReader(RecordReader):
     def __init__(self, file: IO[bytes], name: str) -> None:
         super().__init__(file, name)
         self.warnings: list[str] = []
-        format_number = self._read_format()
+        self._check_format()
         content = self._read_header()
         try:
-            fields = unpack(content)
-            self.header = parse_stored_header(fields, format_number)
-            self.access_tag = access_rules_tag(fields["access"])
+            self.header = parse_header(unpack(content))
         except (ValueError, TypeError, KeyError) as error:
             message = (
                 f"cannot parse the backup header ({error}); it may have been written by another "
                 "version of dkv"
             )
             raise self._error(message) from error
+        self.access_tag = access_rules_tag(self.header.access)
 
-    def _read_format(self) -> int:
+    def _check_format(self) -> None:
         line = self._read_line()
         number = line.removeprefix(_MAGIC).removesuffix(b"\n")
         if not line.startswith(_MAGIC) or not line.endswith(b"\n") or not number.isdigit():
             raise BackupError(f"{self._name} is not a dkv backup, or its header is corrupt")
-        if int(number) not in (*legacy.SNAPSHOT_FORMATS, FORMAT):
+        if int(number) != FORMAT:
+            self._refuse_obsolete()
             raise BackupError(
                 f"{self._name} uses backup format {int(number)}, which this version of dkv cannot "
                 "read; restore it with the version that saved it"
             )
-        return int(number)
 
     def versions(self) -> Iterator[list[Version]]:
         """Yield the versions in batches, and verify all checksums after the last batch."""

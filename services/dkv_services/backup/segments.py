@@ -15,7 +15,6 @@ from dkv._protocol.results import BackupLease
 from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.kv.reads.backup import access_rules_tag
 from dkv_actors.core.kv.version import Version
-from dkv_services.backup import legacy
 from dkv_services.backup.catalog import BackupObject
 from dkv_services.backup.file_format import (
     FORMAT,
@@ -27,7 +26,6 @@ from dkv_services.backup.file_format import (
 
 _MAGIC = b"dkv-changes "
 _FIRST_LINE = _MAGIC + b"%d\n" % FORMAT
-_LEGACY_FIRST_LINE = _MAGIC + b"%d\n" % legacy.SEGMENT_FORMAT
 
 
 class SegmentHeader(msgspec.Struct, frozen=True):
@@ -62,23 +60,22 @@ class SegmentReader(RecordReader):
 
     Attributes:
         header: The object's header.
-        access_tag: The fingerprint of the access rules as they are stored, before any conversion.
+        access_tag: The fingerprint of the access rules.
     """
 
     def __init__(self, file: IO[bytes], item: BackupObject) -> None:
         super().__init__(file, item.name)
         self._item = item
         line = self._read_line()
-        if line not in (_FIRST_LINE, _LEGACY_FIRST_LINE):
+        if line != _FIRST_LINE:
             if line.startswith(_MAGIC):
+                self._refuse_obsolete()
                 raise self._error("unknown format; use the version of dkv that wrote it")
             raise self._error("the object is corrupt, or was not written by the backup agent")
         content = self._read_header()
         try:
-            stored = unpack(content)
-            fields = stored if line == _FIRST_LINE else legacy.convert_segment_header(stored)
-            self.header = msgspec.convert(fields, SegmentHeader, builtin_types=[bytes])
-            self.access_tag = access_rules_tag(stored["access"])
+            self.header = msgspec.convert(unpack(content), SegmentHeader, builtin_types=[bytes])
+            self.access_tag = access_rules_tag(self.header.access)
             unpack_access(self.header.access)
             for lease in self.header.leases:
                 parse_lease(*lease)

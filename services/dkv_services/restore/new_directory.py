@@ -42,7 +42,6 @@ from dkv_actors.runtime.storage import restore_marker
 from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_actors.runtime.storage.errors import storage_errors
 from dkv_services.backup.file_format import BackupSummary
-from dkv_services.backup.legacy import is_converted_access
 
 # The base must lie beyond the genesis entry, or an empty member's log would seem to be up to date.
 _MIN_BASE_INDEX = 2
@@ -75,13 +74,6 @@ def restore(
             f"cannot restore the backup: its revision {summary.highest_revision} is outside the "
             f"supported range (0 to {MAX_RESTORABLE_REVISION}); use an older backup, or copy the "
             "keys with `dkvctl export` and `dkvctl import`"
-        )
-    packed = summary.header.access
-    if is_converted_access(packed) and not unpack_access(packed).is_within_limits():
-        raise Misconfigured(
-            "cannot restore the backup: its converted users and roles exceed the limits in "
-            "docs/limits.md; delete some and save a new backup, or discard them all with `dkv "
-            "restore --reset-access`"
         )
     with closing(DataDirectory(directory)) as data_directory, storage_errors(directory):
         restore_marker.create(directory)

@@ -14,8 +14,7 @@ those of the release that introduced them.
     repository.json    Its expected contents. repository.identity is the key that decrypts it.
     released           An empty file that keeps the directory from being recorded again.
 
-The data directories of the `REFUSED_RELEASES` are kept to test that they are refused. Their
-backups must stay readable; those of 0.5 are in `tests.support.backup.version_0_5`.
+The data directories of the `REFUSED_RELEASES` are kept to test that they are refused.
 
 `make regenerate` records the current release, until that has been released.
 """

@@ -245,7 +245,5 @@ def test_the_golden_files_exist() -> None:
         "1.0/log.jsonl",
         "1.0/messages.json",
         "1.0/directory.tar.gz",
-        "1.0.0rc1/backup.dkv",
-        "1.0.0rc1/repository.json",
     ):
         assert (RELEASES / name).exists()

@@ -24,8 +24,13 @@ from dkv_actors.core.kv.leases import NO_OWNER, is_short
 from dkv_actors.core.kv.store import SUM_MASK
 from dkv_actors.core.kv.version import Version, version_bytes
 from dkv_actors.core.limits import MAX_LEASES, MAX_SHORT_LEASE_TTL_MS, RESERVED_LEASES
-from dkv_services.backup import legacy
-from dkv_services.backup.file_format import BackupError, BackupHeader, parse_stored_header
+from dkv_services.backup.file_format import (
+    FORMAT,
+    BackupError,
+    BackupHeader,
+    parse_header,
+    refuse_obsolete_header,
+)
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.snapshot import layout
 from dkv_services.etcd.snapshot.access_rules import check_saved_access, import_access, read_auth
@@ -142,10 +147,12 @@ class SnapshotReader:
             return _DEFAULT_HEADER
         if len(packed) > _MAX_HEADER_BYTES:
             raise CorruptDatabaseError("dkv's header is too large")
+        refuse_obsolete_header(packed, self._name)
         stored_format = self._database.get(layout.DKV, layout.FORMAT_KEY)
         try:
-            format_number = int(stored_format or legacy.ETCD_SNAPSHOT_FORMAT)
-            header = parse_stored_header(unpack(packed), format_number)
+            if stored_format != b"%d" % FORMAT:
+                raise ValueError("unsupported format")
+            header = parse_header(unpack(packed))
             check_saved_access(header.access)
         except (ValueError, TypeError, LookupError, AttributeError, Misconfigured):
             raise CorruptDatabaseError(

@@ -1,1 +1,0 @@
-"""Tests that the backups of dkv 0.5.0 stay readable."""
