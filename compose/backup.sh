@@ -65,7 +65,24 @@ stage() {
     fi
     [ -n "${SNAPSHOT:-}" ] || locate_repository
     rm -rf "$staged"
-    dkv restore "${repository:--}" --name n1 --data-dir "$staged" "$@"
+    dkv restore "${repository:--}" --name n1 --data-dir "$staged" "$@" || {
+        status=$?
+        explain_options >&2
+        exit "$status"
+    }
+}
+
+# The errors of `dkv restore` name its options, which make does not accept.
+explain_options() {
+    echo "With make compose-restore, write the options of dkv restore as variables:"
+    printf '  %-19s %s\n' \
+        "--timeline ID" TIMELINE=ID \
+        "--to-time TIME" TO_TIME=TIME \
+        "--to-revision N" TO_REVISION=N \
+        "--identity FILE" IDENTITY=FILE \
+        --keep-revision KEEP_REVISION=1 \
+        --reset-access RESET_ACCESS=1 \
+        "a snapshot's URL" SNAPSHOT=FILE
 }
 
 # All old data moves first, so that an interruption cannot leave members of two clusters.

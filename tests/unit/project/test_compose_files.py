@@ -85,6 +85,25 @@ def test_backup_service_fills_in_the_url(tmp_path: Path, command: str) -> None:
     assert output == f"backup {command} /backups --timeline=5f\n"
 
 
+@pytest.mark.parametrize("status", [0, 12])
+def test_failed_restore_names_the_variable_for_each_option(tmp_path: Path, status: int) -> None:
+    for name, code in {"dkv": status, "rm": 0, "ls": 1}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\nexit {code}\n")
+        (tmp_path / name).chmod(0o755)
+    result = subprocess.run(
+        ["/bin/sh", COMPOSE_DIRECTORY / "backup.sh", "stage"],
+        env={"PATH": str(tmp_path), "SNAPSHOT": "backup.dkv"},
+        input="\n",
+        capture_output=True,
+        text=True,
+    )
+    script = (COMPOSE_DIRECTORY / "restore.sh").read_text()
+    passed = re.findall(r'\$\{(\w+):\+"?(--[a-z-]+)', script)
+    expected = {option: variable for variable, option in passed} | {"--identity": "IDENTITY"}
+    explained = dict(re.findall(r"(--[a-z-]+) .* (\w+)=", result.stderr))
+    assert (result.returncode, explained) == (status, expected if status else {})
+
+
 # -- the merged configuration ----------------------------------------------------------------------
 @pytest.fixture(scope="module")
 def services() -> dict[str, Any]:
