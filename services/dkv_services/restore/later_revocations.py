@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 from dkv_actors.core.kv.access import revocation_id, unpack_access
 from dkv_services.backup.catalog import Timeline
-from dkv_services.backup.file_format import BackupError, ObsoleteBackupError
+from dkv_services.backup.file_format import ObsoleteBackupError
 from dkv_services.backup.object_store import StorageError
 from dkv_services.backup.repository import IdentityError, ObjectError, Repository
 
@@ -27,14 +27,13 @@ def add_later_revocations(
         repository: The repository.
         timelines: All its timelines.
         source: The timeline that is being restored.
-        warn: Is told about each timeline that adds revocations, or whose rules are damaged or
-            cannot be decrypted. That is no error, because it may be why an earlier one is restored.
+        warn: Is told about each timeline that adds revocations, or whose rules cannot be
+            read. That is no error, because it may be why an earlier one is restored.
 
     Returns:
         The serialized rules to restore.
 
     Raises:
-        BackupError: A timeline's rules have a format that is no longer read.
         StorageError: A timeline's rules cannot be downloaded.
     """
     access = unpack_access(packed)
@@ -75,14 +74,7 @@ def _read_newest_access(
         if timeline.newest and item.access_tag == timeline.newest.access_tag:
             try:
                 return repository.read_access(item)
-            except ObsoleteBackupError as error:
-                raise BackupError(
-                    f"timeline {timeline.id} may have later revocations, but dkv 0.5 wrote it, and "
-                    "this version cannot read them. To keep them, run this restore with dkv 1.0.0, "
-                    f"then upgrade. To do without them, move {timeline.cluster.hex()}/ out of "
-                    f"{repository.store.url}"
-                ) from error
-            except (IdentityError, ObjectError) as error:
+            except (IdentityError, ObjectError, ObsoleteBackupError) as error:
                 problem = str(error)
             except StorageError as error:  # A bucket may have archived this copy, but not a base.
                 storage_error = error

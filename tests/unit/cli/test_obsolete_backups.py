@@ -12,7 +12,7 @@ from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from dkv_services.backup.catalog import Kind, parse_name
 from dkv_services.backup.directory_store import DirectoryStore
-from dkv_services.backup.file_format import BackupError, ObsoleteBackupError, pack_records
+from dkv_services.backup.file_format import ObsoleteBackupError, pack_records
 from dkv_services.backup.restore_point import RestoreTarget
 from dkv_services.etcd.snapshot.detection import open_backup
 from dkv_services.restore.source import Reporter, RestoreSource, open_verified
@@ -96,11 +96,14 @@ def test_verify_skips_the_old_timeline_of_a_mixed_repository(tmp_path: Path) -> 
     assert f"timeline {OLD} is skipped" in result.stderr
 
 
-def test_restore_fails_if_an_old_timeline_may_have_later_revocations(tmp_path: Path) -> None:
+def test_restore_warns_if_an_old_timeline_may_have_later_revocations(tmp_path: Path) -> None:
     add_old_timeline(tmp_path, writes=20)
     add_new_timeline(tmp_path)
-    with pytest.raises(BackupError, match=f"later revocations.* move {OLD}/ out of"):
-        restore(tmp_path, NEW, RestoreTarget(revision=12))
+    warnings: list[str] = []
+    source = RestoreSource(str(tmp_path), target=RestoreTarget(revision=12), timeline=NEW)
+    with open_verified(source, tmp_path, Reporter(warn=warnings.append)) as backup:
+        assert backup.summary.header.revision == 12
+    assert any(f"revoked in timeline {OLD}" in text and ADVICE in text for text in warnings)
 
 
 def test_flipped_bit_in_the_format_number_is_damage(tmp_path: Path) -> None:

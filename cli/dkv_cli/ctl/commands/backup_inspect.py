@@ -85,7 +85,7 @@ def verify(
     the backup is damaged or has forked. A gap that compaction caused is shown, but is not damage.
     """
     repository = Repository(open_store(url), identities, warn=print_warning)
-    records = []
+    records: list[dict[str, Any]] = []
     timelines = _select_timelines(repository, timeline)
     for selected in timelines:
         try:
