@@ -5,17 +5,20 @@ so locks are discovered from the keys attached to leases.
 
 The work per poll is bounded, regardless of the number of leases: a poll reads the first page of
 leases, one of the later pages, and the contenders of a few locks. A value is read only if its
-contender is displayed, and is not read again until it changes.
+contender is displayed, and is not read again until it changes. The history of a lock is read once
+per holder.
 """
 
 import asyncio
+from contextlib import suppress
+from itertools import pairwise
 
 from dkv._protocol import ops
-from dkv._protocol.results import LeasesResult, LeaseStatus
-from dkv.client import AsyncClient, Denied, Item, RequestError
+from dkv._protocol.results import HistoryResult, LeasesResult, LeaseStatus
+from dkv.client import AsyncClient, Compacted, Denied, Item, RequestError
 from dkv.client._locks.contenders import parse_lock_name, sort_contenders
 from dkv_services.dashboard.model import ClusterModel
-from dkv_services.dashboard.payloads import ContenderRow, LeaseRow, LeaseTables, LockRow
+from dkv_services.dashboard.payloads import ContenderRow, HeldSince, LeaseRow, LeaseTables, LockRow
 from dkv_services.formatting.json_values import to_json_value
 from dkv_services.formatting.text import format_lease_id
 
@@ -29,6 +32,9 @@ MAX_VALUE_CHARACTERS = 100
 _VALUE_BYTES_PER_POLL = 1024 * 1024
 _LOCKS_PER_POLL = 20
 _POLL_INTERVAL_S = 1.0
+# How far the history is searched for the moment at which a lock was handed over.
+_MAX_PREDECESSORS = 5
+_MAX_VERSIONS = 20
 
 
 class LeasePoller:
@@ -102,7 +108,7 @@ class LeasePoller:
         for name in list(self._locks)[:_LOCKS_PER_POLL]:
             previous = self._locks.pop(name)
             try:
-                lock = await self._read_lock(name, previous["queue"] if previous else [])
+                lock = await self._read_lock(name, previous)
             except Denied:  # The certificate may read its own key, but not the other contenders'.
                 continue
             if lock:
@@ -110,7 +116,7 @@ class LeasePoller:
             if self._key_budget <= 0 or self._value_budget_bytes <= 0:
                 return
 
-    async def _read_lock(self, name: bytes, cached: list[ContenderRow]) -> LockRow | None:
+    async def _read_lock(self, name: bytes, previous: LockRow | None) -> LockRow | None:
         """Read a lock's holder and first waiters. Return None if the lock is free."""
         # `full` adds the author.
         page = await self._kv.page(name + b"/", limit=MAX_CONTENDER_KEYS, keys_only=True, full=True)
@@ -120,11 +126,70 @@ class LeasePoller:
             return None
         # If there are more pages, the holder may be on any of them, so the order is unknown.
         queue = [] if page.token else contenders[: 1 + MAX_WAITERS_SHOWN]
+        cached = previous["queue"] if previous else []
+        rows = [await self._read_contender(item, cached) for item in queue]
+        if not rows:
+            held_since = None
+        elif previous and cached and _identify(cached[0]) == _identify(rows[0]):
+            held_since = previous["held_since"]
+        else:
+            held_since = await self._read_held_since(name, queue[0])
         return {
             "name": to_json_value(name),
-            "queue": [await self._read_contender(item, cached) for item in queue],
+            "queue": rows,
             "count": len(contenders),
+            "held_since": held_since,
         }
+
+    async def _read_held_since(self, name: bytes, holder: Item) -> HeldSince | None:
+        """Return when the holder acquired the lock, as far as the store can still tell."""
+        with suppress(Compacted):
+            if timestamp_ms := await self._find_acquisition(name, holder):
+                return {"timestamp_ms": timestamp_ms, "is_exact": True}
+        # A key's timestamp is that of its last write, which may be later than the acquisition.
+        if holder.version == 1 and holder.timestamp_ms:
+            return {"timestamp_ms": holder.timestamp_ms, "is_exact": False}
+        return None
+
+    async def _find_acquisition(self, name: bytes, holder: Item) -> int | None:
+        """Return the time of the change that put the holder first in the queue, if it is found.
+
+        That is the creation of its key, or else the departure of the last contender ahead of it.
+        """
+        revision = holder.create_revision
+        departure = None
+        for _ in range(1 + _MAX_PREDECESSORS):
+            page = await self._kv.page(
+                name + b"/", revision=revision, limit=MAX_CONTENDER_KEYS, keys_only=True, full=True
+            )
+            self._key_budget -= page.count
+            queue = sort_contenders(name, page.items)
+            keys = [item.key for item in queue]
+            if page.token or holder.key not in keys:
+                return None
+            position = keys.index(holder.key)
+            if position == 0:
+                return (departure or queue[0]).timestamp_ms
+            # The nearest predecessor leaves last, unless it gives up waiting.
+            departure = await self._find_departure(queue[position - 1])
+            if departure is None:
+                return None
+            revision = departure.mod_revision
+        return None
+
+    async def _find_departure(self, contender: Item) -> Item | None:
+        """Return the version that deleted a former contender's key, or detached its lease."""
+        response = await self._kv.execute(ops.History(contender.key, _MAX_VERSIONS))
+        versions = HistoryResult.from_wire(response.result).versions
+        self._value_budget_bytes -= sum(len(item.value or b"") for item in versions)
+        # The newest version may be another one, because a client can queue again with the same key.
+        for newer, item in pairwise(versions):
+            is_same_key = (
+                item.value is not None and item.create_revision == contender.create_revision
+            )
+            if is_same_key and item.lease == contender.lease:
+                return newer
+        return None
 
     async def _read_contender(self, item: Item, cached: list[ContenderRow]) -> ContenderRow:
         key = to_json_value(item.key)
@@ -143,6 +208,10 @@ class LeasePoller:
             "value": _preview_value(value),
             "value_bytes": len(value),
         }
+
+
+def _identify(contender: ContenderRow) -> tuple[object, ...]:
+    return contender["key"], contender["token"]
 
 
 def _preview_value(value: bytes) -> str | None:

@@ -137,12 +137,20 @@ class ContenderRow(TypedDict):
     value_bytes: int
 
 
+class HeldSince(TypedDict):
+    """When the holder acquired a lock."""
+
+    timestamp_ms: int
+    is_exact: bool  # If false, this is when it joined the queue, and it may have waited.
+
+
 class LockRow(TypedDict):
     """A lock or an election."""
 
     name: JsonBytes
     queue: list[ContenderRow]  # The holder and the first waiters. Empty if the holder is unknown.
     count: int  # The number of contenders.
+    held_since: HeldSince | None  # None if unknown.
 
 
 class LeaseTables(TypedDict, total=False):

@@ -178,6 +178,7 @@ def test_entry_dialog_adds_timing_of_slow_follower(page: Page, cluster: Cluster)
 def test_lock_is_shown_with_holder_and_waiter(page: Page, cluster: Cluster) -> None:
     name = "<i>" + "long" * 100
     cells = page.locator("#locks td")
+    held_for = re.compile(r"^\d+ (s|min)$")
     show_view(page, "#leases")
     with (
         cluster.client() as kv,
@@ -186,11 +187,13 @@ def test_lock_is_shown_with_holder_and_waiter(page: Page, cluster: Cluster) -> N
     ):
         with kv.election(name, ttl=600).lead("the address") as permit:
             waiter_token = waiter.put(f"{name}/{lease.id:x}", "", lease=lease).mod_revision
-            expect(cells).to_have_text([name, "admin the address", f"{permit.token:,}", "writer"])
+            expect(cells).to_have_text(
+                [name, "admin the address", held_for, f"{permit.token:,}", "writer"]
+            )
             expect(page.locator("#leases")).to_contain_text(f"{lease.id:x}writer")
             page.locator("#locks a").first.click()
             expect(page.locator("#key-value")).to_contain_text("the address")
-        expect(cells).to_have_text([name, "writer", f"{waiter_token:,}", "\N{EN DASH}"])
+        expect(cells).to_have_text([name, "writer", held_for, f"{waiter_token:,}", "\N{EN DASH}"])
     expect(page.locator("#leases-status")).to_have_text("0 total")
 
 

@@ -26,14 +26,21 @@ export function renderLeases() {
       : `${formatNumber(rows.length)} ${isNonAdmin() ? 'visible to the dashboard user' : 'total'}`)
 }
 
-function lockCells({ name, queue: [holder, ...waiters], count: contenderCount }) {
-  if (!holder) return [[escapeBytes(name)], ['Unknown'], ['–'], ['Too many to list']]
+function lockCells({ name, queue: [holder, ...waiters], count: contenderCount, held_since: heldSince }) {
+  if (!holder) return [[escapeBytes(name)], ['Unknown'], ['–'], ['–'], ['Too many to list']]
   return [
     [[escapeBytes(name), holder.key]],
     [describeContender(holder)],
+    [describeTimeHeld(heldSince)],
     [formatNumber(holder.token)],
     waiters.length ? [...waiters.map(describeContender), moreSuffix(contenderCount - 1 - waiters.length)] : ['–'],
   ]
+}
+
+function describeTimeHeld(since) {
+  if (!since) return 'Unknown'
+  const duration = formatDuration(Date.now() + store.clockOffsetMs - since.timestamp_ms)
+  return since.is_exact ? duration : `At most ${duration}`
 }
 
 // The client chooses the value, so it is set apart from the author, which the cluster has verified.

@@ -115,7 +115,8 @@ function scheduleRender() {
     if (dirty.nodes) renderPart('the nodes', () => renderNodes($('nodes')))
     if (dirty.nodes) renderPart('the permissions', renderRestrictions)
     if (dirty.nodes || dirty.terms) renderPart('the leader history', () => renderTimeline(timeline))
-    if (dirty.nodes || dirty.leases) renderPart('the leases', renderLeases)
+    // Samples arrive regularly, which keeps the time that a lock has been held up to date.
+    if (dirty.nodes || dirty.leases || dirty.samples) renderPart('the leases', renderLeases)
     if (dirty.nodes || dirty.access) renderPart('the access rules', renderAccess)
     if (dirty.samples) renderPart('the charts', renderPlots)
     if (dirty.tree && currentRoute().view === 'keys' && streamQuery() === stream.query) {

@@ -55,6 +55,68 @@ def test_oldest_key_holds_lock_and_nested_name_is_separate_lock(cluster: MemoryC
     assert {entry["value"] for lock in results["locks"] for entry in lock["queue"]} == {"host"}
 
 
+def change_later(cluster: MemoryCluster, key: str, value: str | None, lease: int = 0) -> int:
+    """Write or delete a key a second from now, and return the timestamp of the change."""
+    cluster.advance(1)
+    kv = cluster.client(timeout=30)
+    if value is None:
+        kv.delete(key)
+    else:
+        kv.put(key, value, lease=lease)
+    return next(iter(kv.history(key))).timestamp_ms
+
+
+def held_since(cluster: MemoryCluster) -> Any:
+    return run_polls(cluster, 1)[0]["locks"][0]["held_since"]
+
+
+def test_free_lock_is_held_since_its_key_was_created(cluster: MemoryCluster) -> None:
+    add_contenders(cluster, {1: ""})
+    created_ms = change_later(cluster, "a/1", "", lease=1)
+    change_later(cluster, "a/1", "proclaimed", lease=1)
+    assert held_since(cluster) == {"timestamp_ms": created_ms, "is_exact": True}
+
+
+@pytest.mark.parametrize("value", [None, "detached"])
+def test_waiter_holds_lock_since_last_predecessor_left(
+    cluster: MemoryCluster, value: str | None
+) -> None:
+    for lease in (1, 2, 3):
+        add_contenders(cluster, {lease: "a"})
+    change_later(cluster, "a/2", None)  # It gives up, and then queues again behind a/3.
+    change_later(cluster, "a/2", "", lease=2)
+    released_ms = change_later(cluster, "a/1", value)
+    change_later(cluster, "a/3", "proclaimed", lease=3)
+    assert held_since(cluster) == {"timestamp_ms": released_ms, "is_exact": True}
+
+
+def test_time_held_follows_the_holder_and_outlasts_compaction(cluster: MemoryCluster) -> None:
+    async def read() -> None:
+        async with cluster.async_client(timeout=30) as kv:
+            poller = LeasePoller(kv)
+            await poller.poll_once()
+            cluster.advance(1)
+            await kv.lease_revoke(1)
+            released_ms = (await anext(aiter(kv.history("a/1")))).timestamp_ms
+            for _ in range(2):
+                (lock,) = (await poller.poll_once())["locks"]
+                assert lock["held_since"] == {"timestamp_ms": released_ms, "is_exact": True}
+                cluster.compact()
+
+    add_contenders(cluster, {1: "a", 2: "a"})
+    asyncio.run(read())
+
+
+def test_time_held_is_a_bound_or_unknown_without_history(cluster: MemoryCluster) -> None:
+    add_contenders(cluster, {1: "a", 2: ""})
+    joined_ms = change_later(cluster, "a/2", "", lease=2)
+    change_later(cluster, "a/1", None)
+    cluster.compact()
+    assert held_since(cluster) == {"timestamp_ms": joined_ms, "is_exact": False}
+    change_later(cluster, "a/2", "proclaimed", lease=2)
+    assert held_since(cluster) is None
+
+
 def test_lock_on_later_page_is_discovered_and_remembered(
     cluster: MemoryCluster,
 ) -> None:
