@@ -172,10 +172,25 @@ class Namespace:
 
         eventually(is_replaced, f"a new {pod} is ready")
 
+    def remove_pods(self, *pods: str) -> None:
+        """Delete those of these pods that exist, and wait until they are gone.
+
+        kubectl's own wait can miss that a StatefulSet has reused a pod's name, and then waits for
+        the deletion of the successor. This compares uids instead.
+        """
+
+        def list_uids() -> dict[str, str]:
+            items = self.get("pods")["items"]
+            return {item["metadata"]["name"]: item["metadata"]["uid"] for item in items}
+
+        old_uids = {uid for pod, uid in list_uids().items() if pod in pods}
+        self.kubectl("delete", "pod", "--ignore-not-found", "--wait=false", *pods)
+        eventually(lambda: old_uids.isdisjoint(list_uids().values()), f"{pods} are gone")
+
     def delete_pods(self, *pods: str) -> None:
         """Delete these pods at once, and wait until the new ones are ready."""
         uids = {pod: self.uid(pod) for pod in pods}
-        self.kubectl("delete", "pod", *pods)
+        self.remove_pods(*pods)
         for pod, uid in uids.items():
             self.wait_replaced(pod, uid)
 
@@ -183,7 +198,7 @@ class Namespace:
         """Delete these pods with their volumes. Their replacements get empty ones."""
         self.cluster.provide_volumes()
         self.kubectl("delete", "pvc", *(f"data-{pod}" for pod in pods), "--wait=false")
-        self.kubectl("delete", "pod", *pods)
+        self.remove_pods(*pods)
 
     def wait_log(self, pod: str, text: str, container: str = "dkv") -> None:
         eventually(lambda: text in self.kubectl("logs", pod, "-c", container), f"{pod} logs {text}")

@@ -56,13 +56,13 @@ def test_secrets_from_another_ca_are_rejected(dkv: Namespace) -> None:
 def test_helm_rejects_unsafe_scale_down_but_can_repair_lost_quorum(dkv: Namespace) -> None:
     dkv.install("updateStrategy=OnDelete")
     dkv.upgrade("env.DKV_QUOTA=nonsense", wait=False)
-    dkv.kubectl("delete", "pod", "dkv-1")
+    dkv.remove_pods("dkv-1")
     eventually(lambda: _is_down(dkv, "dkv-1"), "dkv-1 is reported as down")
     with pytest.raises(AssertionError, match=r"quorum.*dkv-1"):
         dkv.upgrade("replicas=2")
     assert dkv.get("statefulset", "dkv")["spec"]["replicas"] == 3
 
-    dkv.kubectl("delete", "pod", "dkv-0", "dkv-2")
+    dkv.remove_pods("dkv-0", "dkv-2")
     eventually(lambda: _count_ready_pods(dkv) == 0, "no pod is ready")
     dkv.upgrade("env.DKV_QUOTA=1GiB", wait=False)
     dkv.delete_pods("dkv-0", "dkv-1", "dkv-2")

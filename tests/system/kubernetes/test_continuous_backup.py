@@ -64,7 +64,7 @@ def _restore_values(timeline: str) -> str:
 
 def _reconfigure_unready_pods(dkv: Namespace, *values: str) -> None:
     dkv.upgrade(*values, wait=False)
-    dkv.kubectl("delete", "pod", *INITIAL_MEMBERS)
+    dkv.remove_pods(*INITIAL_MEMBERS)
 
 
 def _assert_serves_nobody(dkv: Namespace, waiting_pods: tuple[str, ...]) -> None:

@@ -39,5 +39,5 @@ def test_apply_repairs_a_cluster_without_quorum_and_then_adds_members(dkv: Names
     dkv.apply_chart("replicas=4", "env.DKV_QUOTA=nonsense")
     eventually(lambda: "nonsense" in dkv.kubectl("logs", "dkv-0"), "dkv-0 fails to start")
     dkv.apply_chart("replicas=4")
-    dkv.kubectl("delete", "pod", "--ignore-not-found", *INITIAL_MEMBERS, "dkv-3")
+    dkv.remove_pods(*INITIAL_MEMBERS, "dkv-3")
     eventually(lambda: "4 of 4 voters" in dkv.ctl("health"), "all members are healthy")
