@@ -15,6 +15,8 @@ from bindings.conformance.harness import Harness
 _ERROR_CLASSES = ("rejected", "uncertain")
 _MAX_ERROR_CHARS = 160
 _POLL_INTERVAL_S = 0.05
+# A correct client passes every check of its timing if the nodes are late by less than this.
+_HARMLESS_STALL_S = 0.4
 # The protocol operations that may implement a driver command, where the names differ.
 _OPERATIONS = {"lease": ("lease_grant", "txn"), "lock": ("txn",)}
 
@@ -74,6 +76,17 @@ def expect(condition: object, message: str) -> None:
     """Fail the test case with `message` unless the condition is true."""
     if not condition:
         raise ConformanceError(message)
+
+
+def expect_unless_stalled(
+    harness: Harness, condition: object, message: str, harmless_s: float = _HARMLESS_STALL_S
+) -> None:
+    """Like `expect`, for a condition that needs punctual nodes during the latest call.
+
+    A busy machine can suspend the harness. The nodes then really are silent, and a client is right
+    to time out and retry. `harmless_s` is the longest stall that does not excuse the client.
+    """
+    expect(condition or harness.longest_stall_s > harmless_s, message)
 
 
 def expect_ok(harness: Harness, call_id: int, description: str = "the call") -> Fields:

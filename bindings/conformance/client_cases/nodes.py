@@ -8,10 +8,12 @@ import socket
 
 from bindings.conformance.case import (
     NO_REPLY,
+    Fields,
     client_case,
     expect,
     expect_ok,
     expect_uncertain,
+    expect_unless_stalled,
     on_every,
     reject,
 )
@@ -186,18 +188,25 @@ def silent_leader_is_replaced(harness: Harness) -> None:
     """Check that a write moves to the new leader before it times out, and later calls follow."""
     _introduce_leader(harness)
     puts = _replace_leader_after_next_put(harness)
-    for value in (b"1", b"2"):
-        expect_ok(harness, harness.call("put", key=b"k", value=value), "a put request")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put request")
+    waited_s = puts[-1].at_s - puts[0].at_s
     destinations = [put.node for put in puts]
-    expect(
-        destinations == ["n1", "n2", "n2"],
-        f"n2 replaced n1 as the leader, but two writes were sent to {', '.join(destinations)}",
+    expect_unless_stalled(
+        harness,
+        destinations == ["n1", "n2"],
+        f"n2 replaced n1 as the leader, but a write was sent to {', '.join(destinations)}",
     )
-    attempt, retry, _next_write = puts
-    waited_s = retry.at_s - attempt.at_s
-    expect(
+    expect_unless_stalled(
+        harness,
         waited_s < _MIN_ATTEMPT_TIMEOUT_S,
         f"a new leader was elected after {_ELECTION_S}s, but the client waited {waited_s:.1f}s",
+    )
+    expect_ok(harness, harness.call("put", key=b"k", value=b"2"), "a put request")
+    destinations = [put.node for put in puts if put.arguments["value"] == b"2"]
+    expect_unless_stalled(
+        harness,
+        destinations == ["n2"],
+        f"n2 replaced n1 as the leader, but the next write was sent to {', '.join(destinations)}",
     )
     for _ in harness.nodes:
         expect_ok(harness, harness.call("get", key=b"k"), "a get request")
@@ -219,7 +228,8 @@ def slow_leader_is_kept(harness: Harness) -> None:
     before = len(harness.requests)
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a slow put request")
     names = [request.name for request in harness.requests[before:]]
-    expect(
+    expect_unless_stalled(
+        harness,
         names.count("put") == 1,
         "the client resent a slow write, although only the leader of an earlier term was reported",
     )
@@ -242,7 +252,8 @@ def notices_do_not_break_silence(harness: Harness) -> None:
         "a put request for which the former leader only sends progress notices",
     )
     waited_s = puts[-1].at_s - puts[0].at_s
-    expect(
+    expect_unless_stalled(
+        harness,
         waited_s < _MIN_ATTEMPT_TIMEOUT_S,
         f"a new leader was elected after {_ELECTION_S}s, but the client waited {waited_s:.1f}s",
     )
@@ -252,22 +263,32 @@ def notices_do_not_break_silence(harness: Harness) -> None:
 def notices_restart_the_timeout(harness: Harness) -> None:
     """Check that a slow write or read is sent once, and returns the result of the real reply."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"first"), "a put request")
-    before = len(harness.received("put"))
 
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
         if request.name not in ("put", "get"):
             return None
-        return [*_notices(2.5), harness.process(request)._replace(delay_s=2.5)]
+        # Frequent notices leave almost the whole timeout as a margin for a busy machine.
+        return [*_notices(2.5, interval_s=0.1), harness.process(request)._replace(delay_s=2.5)]
+
+    def call_slowly(op: str, **fields: bytes) -> Fields:
+        call_id = harness.call(op, key=b"slow", timeout_ms=30_000, **fields)
+        result = expect_ok(harness, call_id, f"a slow {op} request")
+        count = sum(request.arguments["key"] == b"slow" for request in harness.received(op))
+        expect_unless_stalled(
+            harness,
+            count == 1,
+            f"the client sent a {op} request {count} times, despite progress notices",
+            harmless_s=_MIN_ATTEMPT_TIMEOUT_S,
+        )
+        return result
 
     harness.handler = handler
-    put = expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a slow put request")
-    item = expect_ok(harness, harness.call("get", key=b"k"), "a slow get request")
+    put = call_slowly("put", value=b"v")
+    item = call_slowly("get")
     expect(
         put.get("mod_revision") == item.get("mod_revision") == harness.store.revision,
         f"expected both calls to return revision {harness.store.revision}, got {put} and {item}",
     )
-    count = len(harness.received("put", "get")) - before
-    expect(count == 2, f"the client sent 2 requests {count} times, despite progress notices")
 
 
 @client_case("C46")
@@ -313,7 +334,8 @@ def large_write_gets_time_to_arrive(harness: Harness) -> None:
     call_id = harness.call("put", key=b"k", value=bytes(_LARGE_VALUE_BYTES), timeout_ms=8_000)
     expect_ok(harness, call_id, "a large put request")
     count = len(harness.received("put")) - before
-    expect(
+    expect_unless_stalled(
+        harness,
         count == 1,
         f"the client sent a write of {_LARGE_VALUE_BYTES:,} bytes {count} times instead of "
         f"waiting {_LARGE_WRITE_REPLY_S}s for the reply",

@@ -23,6 +23,7 @@ from bindings.conformance.case import (
     expect_ok,
     expect_rejected,
     expect_uncertain,
+    expect_unless_stalled,
     on_every,
     on_first,
     reject,
@@ -330,7 +331,8 @@ def slow_reply(harness: Harness) -> None:
         f"expected value {b'v'.hex()} (hex), got {item.get('value')}",
     )
     count = len(harness.received("get")) - before
-    expect(
+    expect_unless_stalled(
+        harness,
         count == 1,
         f"the client sent the request {count} times instead of waiting 0.9s for the reply",
     )
