@@ -472,6 +472,20 @@ def after_change(progress: str) -> Iterator[None]:
         raise partial from error
 
 
+@contextmanager
+def before_write(will_write: bool = True) -> Iterator[None]:
+    """Make the denial of a read advise write access, if the read only prepares a write.
+
+    The node has seen only the read, so following its hint would lead to the next denial.
+    """
+    try:
+        yield
+    except Denied as error:
+        if will_write:
+            error.args = (str(error).replace(" --read ", " --write "), *error.args[1:])
+        raise
+
+
 def parse_error(fields: dict[str, Any]) -> RequestError:
     """Build the exception for the `error` map of a response.
 

@@ -14,7 +14,15 @@ from typing import TypeVar, Unpack
 
 from msgspec.structs import replace
 
-from dkv._errors import Code, ConditionFailed, Invalid, Rejected, RequestError, after_change
+from dkv._errors import (
+    Code,
+    ConditionFailed,
+    Invalid,
+    Rejected,
+    RequestError,
+    after_change,
+    before_write,
+)
 from dkv._host.text import quote_key
 from dkv._limits import MAX_TXN_KEYS
 from dkv._protocol import ops
@@ -362,7 +370,10 @@ class AsyncMethods(ABC):
         leases: dict[bytes, int] = {}
         page = None
         while page is None or (page.token and len(leases) <= MAX_TXN_KEYS):
-            page = await self._call(calls.keys_after(page, prefix, end_of_prefix(prefix)), timeout)
+            with before_write(will_write=move):
+                page = await self._call(
+                    calls.keys_after(page, prefix, end_of_prefix(prefix)), timeout
+                )
             for item in page.items:
                 leases[to + item.key.removeprefix(prefix)] = item.lease if move else 0
         # With too many keys the check is skipped, because the cluster rejects the copy anyway.
@@ -371,7 +382,8 @@ class AsyncMethods(ABC):
             # The range must include the last destination key. The usual exclusive end, that key
             # plus a zero byte, could exceed the maximum key length.
             end = end_of_prefix(max(leases))
-            page = await self._call(calls.keys_after(page, min(leases), end), timeout)
+            with before_write():
+                page = await self._call(calls.keys_after(page, min(leases), end), timeout)
             for item in page.items:
                 if item.lease and item.lease != leases.get(item.key, item.lease):
                     alternative = "overwrite it with a `copy` operation in a transaction"
@@ -402,7 +414,8 @@ class AsyncMethods(ABC):
             ConditionFailed: Every attempt conflicted with another write.
         """
         for _ in range(tries):
-            item = await self.get(key, consistency=LINEARIZABLE, timeout=timeout)
+            with before_write():
+                item = await self.get(key, consistency=LINEARIZABLE, timeout=timeout)
             value = change(item.value if item else None)
             lease = item.lease if item else 0
             written = await self._call(txn.compare_and_swap(key, item, value, lease), timeout)
@@ -505,7 +518,8 @@ class AsyncMethods(ABC):
             Rejected: The lease that the key had at that revision no longer exists.
         """
         calls.check_revision(revision)
-        old = await self.get(key, consistency=LINEARIZABLE, revision=revision, timeout=timeout)
+        with before_write():
+            old = await self.get(key, consistency=LINEARIZABLE, revision=revision, timeout=timeout)
         item = await self.get(key, consistency=LINEARIZABLE, timeout=timeout)
         value = old.value if old else None
         lease = old.lease if old else 0
@@ -543,11 +557,12 @@ class AsyncMethods(ABC):
             ConditionFailed: A key changed concurrently, and nothing was reverted.
             Uncertain: Some keys may have been reverted. Repeat the call to revert the rest.
         """
-        changes = [
-            change
-            async for change in self._diff(prefix, revision, 0, LINEARIZABLE, timeout)
-            if not any(item and item.lease for item in (change.old, change.new))
-        ]
+        with before_write():
+            changes = [
+                change
+                async for change in self._diff(prefix, revision, 0, LINEARIZABLE, timeout)
+                if not any(item and item.lease for item in (change.old, change.new))
+            ]
         count = 0
         while count < len(changes):
             with after_change(f"reverting {count:,} of {len(changes):,} keys" if count else ""):

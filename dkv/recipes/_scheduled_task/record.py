@@ -7,6 +7,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from dkv._errors import before_write
 from dkv.client import AsyncClient, Code, Compare, Do, If, Invalid
 from dkv.recipes._base import to_text
 
@@ -98,7 +99,8 @@ class RecordStore:
 
     async def read(self) -> StoredRecord:
         """Read the record. Raise `Invalid` if the key holds anything else."""
-        outcome = await self._kv.txn(then=[Do.get(self._key)], consistency="linearizable")
+        with before_write():
+            outcome = await self._kv.txn(then=[Do.get(self._key)], consistency="linearizable")
         (item,) = outcome.results
         if item is None:
             return StoredRecord(None, 0, outcome.store_revision)

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import click
 
-from dkv._errors import DkvError
+from dkv._errors import DkvError, before_write
 from dkv._host.platforms import DEFAULT_EDITOR, IS_WINDOWS, split_command
 from dkv._host.signals import existing_signals
 from dkv._host.variables import read_variable
@@ -53,7 +53,7 @@ def edit(global_options: GlobalOptions, key: bytes) -> None:
     editor = _find_editor()
     client_options = global_options.client_options()
     # Use separate clients, so that no connection stays open while the user is editing.
-    with Client(**client_options) as client:
+    with Client(**client_options) as client, before_write():
         item = client.get(key, consistency="linearizable")
     old_value = (item.value or b"") if item else b""
     revision = item.mod_revision if item else 0

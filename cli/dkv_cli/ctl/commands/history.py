@@ -6,6 +6,7 @@ from itertools import islice
 
 import click
 
+from dkv._errors import before_write
 from dkv.client import Client, Item
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
@@ -124,7 +125,8 @@ def revert(
         raise click.UsageError("KEY must not be empty; to revert all keys, add --prefix")
     with global_options.client() as client:
         plan_revert = plan_prefix_revert if prefix else plan_key_revert
-        changes, leased_count = plan_revert(client, key, revision)
+        with before_write(will_write=not dry_run):
+            changes, leased_count = plan_revert(client, key, revision)
         if leased_count:
             print_note(f"skipped {format_count(leased_count, 'key')} attached to a lease")
         if dry_run:

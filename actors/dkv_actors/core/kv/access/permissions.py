@@ -117,15 +117,18 @@ class Permissions:
     def _check_txn(
         self, name: str, txn: TxnBody, may_use_lease: LeaseCheck | None
     ) -> Denial | None:
-        # A denied operation is reported first. A condition often tests the key that is written, and
-        # the advice to grant read access to it would only lead to the next denial.
+        # A denied read is reported last. A transaction often tests or reads the key that it writes,
+        # and the advice to grant read access to it would only lead to the next denial.
+        read_denial = None
         compare_denial = None
         for part in txn.parts():
             if isinstance(part, TxnCompare):
                 compare_denial = compare_denial or self._check_compare(name, part)
             elif denial := self.check(name, part, may_use_lease):
-                return denial
-        return compare_denial
+                if not isinstance(denial, MissingPermission) or denial.write:
+                    return denial
+                read_denial = read_denial or denial
+        return read_denial or compare_denial
 
     def _check_compare(self, name: str, compare: TxnCompare) -> Denial | None:
         end = compare.key + b"\0" if compare.end is None else compare.end
