@@ -120,7 +120,7 @@ chaos: $(INSTALLED)-dev  ## Inject faults into real processes: RUNS=6 SECONDS=30
 	@$(BIN)/python -m tests.system.chaos --runs $(RUNS) --seconds $(SECONDS) \
 		$(if $(SEED),--seed $(SEED)) $(if $(KIND),--kind $(KIND))
 
-bench: $(INSTALLED)-test  ## Benchmark dkv against etcd (12 minutes); the tables sync-1ms and sync-5ms need root: ROUNDS=… BENCH="--tables …".
+bench: $(INSTALLED)-test  ## Benchmark dkv against etcd (20 minutes); the tables sync-1ms and sync-5ms need root: ROUNDS=… BENCH="--tables …".
 	@$(BIN)/python -m benchmarks.compare $(if $(ROUNDS),--rounds $(ROUNDS)) $(BENCH)
 
 bench-check: $(INSTALLED)-test  ## Compare CPU per operation with the commit BASE=…; fail if it is 10 % higher.

@@ -49,7 +49,7 @@ def format_row(store: str, phase: Phase) -> list[str]:
 
 
 def format_report(results: dict[str, list[Phase]]) -> str:
-    """Format the phases of the stores as Markdown, for docs/benchmarks.md."""
+    """Format the phases of the stores as Markdown."""
     rows = [
         format_row(store, phase)
         for phases in zip(*results.values(), strict=True)

@@ -3,7 +3,7 @@
 python -m benchmarks.scenarios.work_queue [--seconds 3] [--rounds 3]
 
 The cluster has three nodes. Each worker has its own client and an empty handler, and all share one
-process. To measure another commit, copy this file into its checkout.
+process.
 """
 
 import argparse
