@@ -1,7 +1,7 @@
 cmake_minimum_required(VERSION 3.21)
 project(dkv VERSION 1.1.0 DESCRIPTION "C++ client for dkv, a replicated key-value store"
   LANGUAGES CXX)
-set(dkv_prerelease "-dev.0")  # a CMake version can only have numbers
+set(dkv_prerelease "")  # such as "-dev.0", because a CMake version can only have numbers
 option(DKV_BUILD_TESTS "Build the tests and benchmark programs" ${PROJECT_IS_TOP_LEVEL})
 
 if(PROJECT_IS_TOP_LEVEL AND NOT CMAKE_BUILD_TYPE)
@@ -35,7 +35,7 @@ target_link_libraries(dkv PUBLIC Threads::Threads PRIVATE PkgConfig::DKV_DEPENDE
 include(CMakePackageConfigHelpers)
 set(package ${CMAKE_INSTALL_LIBDIR}/cmake/dkv)
 configure_package_config_file(dkvConfig.cmake.in dkvConfig.cmake INSTALL_DESTINATION ${package})
-write_basic_package_version_file(dkvConfigVersion.cmake COMPATIBILITY SameMinorVersion)
+write_basic_package_version_file(dkvConfigVersion.cmake COMPATIBILITY SameMajorVersion)
 install(TARGETS dkv EXPORT dkvTargets)
 install(EXPORT dkvTargets NAMESPACE dkv:: DESTINATION ${package})
 install(FILES ${PROJECT_BINARY_DIR}/dkvConfig.cmake ${PROJECT_BINARY_DIR}/dkvConfigVersion.cmake
