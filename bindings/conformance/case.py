@@ -78,15 +78,13 @@ def expect(condition: object, message: str) -> None:
         raise ConformanceError(message)
 
 
-def expect_unless_stalled(
-    harness: Harness, condition: object, message: str, harmless_s: float = _HARMLESS_STALL_S
-) -> None:
+def expect_unless_stalled(harness: Harness, condition: object, message: str) -> None:
     """Like `expect`, for a condition that needs punctual nodes during the latest call.
 
     A busy machine can suspend the harness. The nodes then really are silent, and a client is right
-    to time out and retry. `harmless_s` is the longest stall that does not excuse the client.
+    to time out and retry.
     """
-    expect(condition or harness.longest_stall_s > harmless_s, message)
+    expect(condition or harness.longest_stall_s > _HARMLESS_STALL_S, message)
 
 
 def expect_ok(harness: Harness, call_id: int, description: str = "the call") -> Fields:

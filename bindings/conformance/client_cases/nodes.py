@@ -267,8 +267,7 @@ def notices_restart_the_timeout(harness: Harness) -> None:
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
         if request.name not in ("put", "get"):
             return None
-        # Frequent notices leave almost the whole timeout as a margin for a busy machine.
-        return [*_notices(2.5, interval_s=0.1), harness.process(request)._replace(delay_s=2.5)]
+        return [*_notices(2.5), harness.process(request)._replace(delay_s=2.5)]
 
     def call_slowly(op: str, **fields: bytes) -> Fields:
         call_id = harness.call(op, key=b"slow", timeout_ms=30_000, **fields)
@@ -278,7 +277,6 @@ def notices_restart_the_timeout(harness: Harness) -> None:
             harness,
             count == 1,
             f"the client sent a {op} request {count} times, despite progress notices",
-            harmless_s=_MIN_ATTEMPT_TIMEOUT_S,
         )
         return result
 
