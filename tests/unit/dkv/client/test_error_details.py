@@ -47,7 +47,7 @@ def test_rejected_write(
 
 @pytest.mark.parametrize(
     ("key", "prefix"),
-    [("db/host", "db/host"), ("$(reboot)", "PREFIX"), ("lock/666dfa81380c8814", "lock/")],
+    [("db/host", "db/host"), ("$(reboot)", "PREFIX"), ("id/666dfa81380c8814",) * 2],
 )
 def test_denial_suggests_a_safe_command(store: MemoryCluster, key: str, prefix: str) -> None:
     with pytest.raises(Denied) as caught:

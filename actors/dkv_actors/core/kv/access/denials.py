@@ -11,7 +11,7 @@ from dkv_actors.core.messages.payloads import Caller, Credential
 
 _SHELL_SAFE = re.compile(rb"[\w./:-]+")
 # A lock's key ends with a lease ID, so granting that key would not help the next attempt.
-_LEASE_ID = re.compile(rb"(?<=/)[0-9a-f]{12,16}\Z")
+_LEASE_ID = re.compile(r"(?<=/)[0-9a-f]{12,16}\Z")
 # A recipe uses several prefixes under its name, so granting one would only lead to the next denial.
 _RECIPE_SUBPREFIX = re.compile(rb"(?<=/)\.(?:semaphore|rwlock|jobs|claims|attempts|workers)/")
 # Client libraries open a session before their first write, unknown to the user.
@@ -91,6 +91,8 @@ class MissingPermission(NamedTuple):
         """Explain the denial to the client."""
         keys = "any key" if self.keys is None else format_range(*self.keys)
         prefix = "PREFIX" if self.keys is None else _suggest_prefix(*self.keys)
+        if self.write:
+            prefix = _LEASE_ID.sub("", prefix)
         access = "write" if self.write else "read"
         operation = _ACTIONS.get(self.operation, self.operation)
         goal = "it"
@@ -126,7 +128,6 @@ def _suggest_prefix(start: bytes, end: bytes) -> str:
     An admin may paste the result into a shell, so it must not contain any special character.
     """
     is_key_or_prefix = end in (start + b"\0", end_of_prefix(start))
-    prefix = _LEASE_ID.sub(b"", start)
-    if is_key_or_prefix and len(prefix) <= MAX_SHOWN_KEY_BYTES and _SHELL_SAFE.fullmatch(prefix):
-        return prefix.decode()
+    if is_key_or_prefix and len(start) <= MAX_SHOWN_KEY_BYTES and _SHELL_SAFE.fullmatch(start):
+        return start.decode()
     return "PREFIX"
