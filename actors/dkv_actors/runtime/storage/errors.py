@@ -92,7 +92,7 @@ def older_format_error(
         f"{directory} was written by an older release of dkv, and this version cannot use it. "
         "To keep its data, start the cluster with the release that wrote it, and run `dkvctl "
         "snapshot save backup.dkv` with that release. Then stop the cluster, move the "
-        f"directory aside, and run `{restore_command}` with this version, or with dkv 1.0.0 if "
-        'that release was 0.5 (see "Move from an earlier version" in CHANGELOG.md). To start '
-        "empty instead, only move the directory aside",
+        f"directory aside, and run `{restore_command}` with dkv 1.0.0 "
+        '(see "Move from an earlier version" in CHANGELOG.md). To start empty instead, only move '
+        "the directory aside",
     )
