@@ -20,6 +20,7 @@ def test_lost_write_fails_the_caller(node: Cluster, capfd: pytest.CaptureFixture
 
 
 @pytest.mark.nightly
+@pytest.mark.timeout(900)
 def test_upgrade_from_previous_release_and_back_loses_nothing() -> None:
     if not has_commit(PREVIOUS_RELEASE):
         # The scheduled workflow must not pass without this test.
