@@ -5,7 +5,7 @@ global:
   evaluation_interval: 5s
   # To make the alerts link to your hosted copy of docs/operations/runbooks.md, set its URL here.
   # external_labels:
-  #   dkv_runbook_url: https://docs.example.com/dkv/operations/runbooks.html
+  #   dkv_runbook_url: https://docs.example.com/dkv/docs/operations/runbooks.html
 
 rule_files: [alerts.yml]
 

@@ -58,7 +58,8 @@ def render_command(
             yield from (render_option(*record) for record in records)
     else:
         for parameter in command.params:
-            if record := parameter.get_help_record(context):
+            # The command's own text explains its arguments, so their records have none.
+            if (record := parameter.get_help_record(context)) and record[1]:
                 yield render_option(*record)
     if command is cli:
         for task, children in COMMANDS_BY_SECTION.items():

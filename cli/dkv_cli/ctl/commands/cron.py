@@ -75,7 +75,7 @@ def cron(
 ) -> None:
     """Run COMMAND on a schedule, on one of the hosts that run this with the same NAME.
 
-    EXPRESSION has the five fields of cron, or six, of which the first is the second. The key NAME
+    EXPRESSION has the five fields of cron, or six if it begins with the seconds. The key NAME
     records its last run and its next due time. A run that is due while all hosts or the cluster are
     down is made up. Of several missed runs, only the latest is. dkvctl outlasts outages, also at
     its start. It logs its runs on standard error, and whatever it waits for, such as a permission.
