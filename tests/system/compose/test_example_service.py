@@ -42,7 +42,7 @@ def call(replica: str, path: str, body: object = None) -> Any:
         return json.load(response)
 
 
-def wait_for(replica: str, path: str, **fields: object) -> dict[str, Any]:
+def wait_for(replica: str, path: str, /, **fields: object) -> dict[str, Any]:
     """Wait for a successful response that includes these fields, and return it."""
 
     def matching_response() -> dict[str, Any] | None:
