@@ -33,6 +33,11 @@ def test_compose_guide_uses_the_image_of_this_version() -> None:
     assert _find(r"image: dkv:(\S+)", "docs/operations/compose.md") == [__version__]
 
 
+def test_upgrade_guide_installs_exactly_this_version() -> None:
+    # With --upgrade, pip silently keeps the old version if a new dependency's wheel is missing.
+    assert _find(r"pip install .*==([^']+)'", "docs/operations/upgrade.md") == [__version__]
+
+
 def test_ci_runs_every_supported_python() -> None:
     versions = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
     job = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["test"]
