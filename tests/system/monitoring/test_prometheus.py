@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dkv._ids import Address
-from dkv.client import ConditionFailed, Denied
+from dkv.client import ConditionFailed, Denied, Invalid
 from dkv_services.backup.agent.metrics import serving_metrics
 from dkv_services.backup.agent.status import AgentStatus, Clock
 from tests.support.external.prometheus import Prometheus
@@ -43,7 +43,7 @@ def agent_target() -> Iterator[str]:
 
 
 def _generate_traffic(cluster: Cluster, prefix: str) -> None:
-    """Cause writes, reads, a failed condition and a denied request."""
+    """Cause writes, reads, a failed condition, a denied request and a rejected one."""
     with cluster.client() as kv, cluster.client(principal="reader") as reader:
         for name in ("a", "b", "c"):
             kv.put(prefix + name, "x")
@@ -52,6 +52,8 @@ def _generate_traffic(cluster: Cluster, prefix: str) -> None:
             kv.put(prefix + "a", "y", expected=0)
         with suppress(Denied):
             reader.put(prefix + "a", "y")
+        with suppress(Invalid):
+            kv.put(prefix + "too long" * 1_000, "y")
 
 
 @pytest.mark.nightly
