@@ -217,6 +217,7 @@ def lease_survives_request_flood(seed: int) -> None:
     """Flood a slow gateway with requests, including on the connection that renews a lease."""
     rng = Random(seed)
     world = World(seed, traced=False)
+    world.slow_commit_us = 50 * MS  # By default, a single sync may take the lease's whole TTL.
     leader = world.serve()
     endpoint = rng.choice((leader, pick_follower(world)))
     assert execute_op(world, endpoint, txn(("lease_grant", 7, 2_000), leased_put(b"held", 7))).ok

@@ -129,6 +129,8 @@ def test_new_leader_resumes_transfer_after_sender_crash(seed: int) -> None:
 def test_receiver_resumes_transfer_after_restart(seed: int) -> None:
     world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     _leader, lagging = start_with_lagging_follower(world, 60)
+    # Only chunks whose commit has finished can survive the restart.
+    world.nodes[lagging].state_sync_us = (MS, MS)
     start_transfer(world, lagging, 10)
     world.restart(lagging)
     offsets = record_chunk_offsets(world)
