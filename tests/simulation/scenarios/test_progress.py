@@ -7,7 +7,14 @@ import pytest
 from dkv._limits import MS
 from tests.support.seeds import seeds
 from tests.support.simulator.progress import workloads
-from tests.support.simulator.progress.cluster import FAULTS, MBIT, SLOWEST_SYNC_US, Conditions, Disk
+from tests.support.simulator.progress.cluster import (
+    FAULTS,
+    MBIT,
+    SLOWEST_SYNC_US,
+    Cluster,
+    Conditions,
+    Disk,
+)
 
 Workload = Callable[[Conditions], None]
 
@@ -32,6 +39,18 @@ def test_slowest_disks_replace_their_leader(
     workload: Workload, faults: tuple[str, ...], seed: int
 ) -> None:
     workload(Conditions(seed, faults=faults, disks=(Disk.steady(SLOWEST_SYNC_US),) * 3))
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.parametrize("size", [3, 5])
+def test_transfer_on_slow_disks_elects_its_target(size: int, seed: int) -> None:
+    disks = (Disk.steady(300 * MS),) * size
+    with Cluster(Conditions(seed, size, 1_000 * MBIT, disks=disks)) as cluster:
+        target = cluster.world.nodes[cluster.followers[0]]
+        next_term = target.raft.term + 1
+        cluster.transfer_leadership()
+        assert (cluster.leader, target.raft.term) == (target.name, next_term)
 
 
 @pytest.mark.nightly

@@ -231,14 +231,31 @@ class Cluster:
             await asyncio.sleep(0.25)
 
     def transfer_leadership(self) -> None:
-        """Let a working follower take over."""
-        target = self.followers.pop(0)
-        result = self.world.call_admin(self.leader, "leader_transfer", name=target)
+        """Let a working follower take over, in the next term.
+
+        A target that is still writing its vote when the others time out looks like a dead one to
+        them. Only then may an ordinary election follow, which any member can win.
+        """
+        world = self.world
+        target = self.followers[0]
+        result = world.call_admin(self.leader, "leader_transfer", name=target)
         self.require(result == {"leader": target}, f"the transfer failed with {result!r}")
-        self.world.run_until(lambda: self.world.leader() == target)
-        self.followers.append(self.leader)
-        self.leader = target
-        self._term += 1
+        # The election timers have been running since the last heartbeat.
+        world.run(world.timing.election_us_min - world.timing.heartbeat_us)
+        is_target_late = world.nodes[target].raft.log_writer.is_writing_vote
+        world.run_until(lambda: bool(world.leader()))
+        next_term = self._term + 1
+        self._accept_new_leader()
+        self.require(
+            is_target_late or (self.leader, self._term) == (target, next_term),
+            f"{self.leader} won term {self._term}, instead of {target} term {next_term}",
+        )
+
+    def _accept_new_leader(self) -> None:
+        members = {self.leader, *self.followers}
+        self.leader = self.world.leader() or ""
+        self.followers = sorted(members - {self.leader})
+        self._term = self.world.nodes[self.leader].raft.term
 
     def recover(self, within_us: int) -> None:
         """Check that a write commits this soon after the leader's loss, and keep the next leader.
@@ -246,7 +263,6 @@ class Cluster:
         A new bystander starts, because the last one had to wait for the election.
         """
         world = self.world
-        members = {self.leader, *self.followers}
         end_us = world.now_us + within_us
         world.run_until(lambda: bool(world.leader()) or world.now_us > end_us, _PATIENCE_US)
         write = self.client.start(self.client.kv.delete("after the election"))
@@ -255,9 +271,7 @@ class Cluster:
         self.require(write.done(), f"no write for {within_us / SECOND} s and {new_terms} terms")
         write.result()
         self._bystander.kill()
-        self.leader = world.leader() or ""
-        self.followers = sorted(members - {self.leader})
-        self._term = world.nodes[self.leader].raft.term
+        self._accept_new_leader()
         self._start_bystander()
 
     def require(self, condition: object, problem: str) -> None:
