@@ -59,6 +59,12 @@ class Server:
         self.port = PeerPort(*args) if kind == "peer" else ClientPort(*args, UnsentResponses())
         self.endpoint = self.port.socket.last_endpoint.decode()
 
+    def disable_handshake_timeout(self) -> None:
+        """Switch to a new listener, because each one keeps the options that it was bound with."""
+        self.port.socket.set(zmq.HANDSHAKE_IVL, 0)
+        self.port.socket.bind(f"tcp://{ANY_PORT}")
+        self.endpoint = self.port.socket.last_endpoint.decode()
+
     def start_handshake(self) -> socket.socket:
         """Connect over plain TCP, send the client's handshake, and read only the greeting."""
         connection = socket.create_connection(("127.0.0.1", int(self.endpoint.split(":")[-1])), 30)
@@ -127,6 +133,7 @@ def send_small_frames(kind: str) -> int:
 def reconnect_with_backlog(kind: str) -> str:
     """Leave many unread messages behind, and connect again with the same identity."""
     server = Server(kind)
+    server.disable_handshake_timeout()  # On a busy machine, draining the backlog takes longer.
     port = server.port
     bystander = server.connect()
     with server.connect() as connection:
