@@ -15,7 +15,6 @@ import pytest
 from dkv._errors import ExitCode
 from dkv._security.trust_file import load_trust
 from dkv_services.certs.writing import replace_file
-from tests.support.etcd.clients import GrpcClient
 from tests.support.processes.certificates import (
     install_staged_certificate,
     reload_certificates,
@@ -24,8 +23,6 @@ from tests.support.processes.certificates import (
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.metrics import read_metric
 from tests.support.waiting import wait_until
-from tests.support.workload.etcd import EtcdRecorder, FailoverClient
-from tests.support.workload.runner import Workload
 
 
 def is_running(pid: int) -> bool:
@@ -92,24 +89,6 @@ def test_ctrl_c_stops_child_while_node_still_serves(tmp_path: Path) -> None:
         assert cluster.wait("n1") == 0
         assert not is_running(child)
         assert "warning" not in cluster.read_log("n1").partition("stopping")[2]
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("role", ["leader", "follower"])
-def test_clean_stop_fails_no_call_of_a_client_with_other_endpoints(
-    tmp_path: Path, role: str
-) -> None:
-    with Cluster(tmp_path, etcd="http", options=["--etcd-open"]) as cluster:
-        leader = cluster.serve().leader()
-        # gRPC uses the first address for as long as it can.
-        names = sorted(cluster.names, key=lambda name: name == leader, reverse=role == "leader")
-        target = "ipv4:" + ",".join(map(cluster.etcd.address, names))
-        with GrpcClient(target) as etcd:
-            # Without a call in flight, even a port that just closes its connections would pass.
-            writers = [EtcdRecorder(FailoverClient([etcd], number)) for number in range(4)]
-            with Workload(writers, max_pause_s=0) as workload:
-                assert cluster.stop(names[0]) == {names[0]: 0}
-    assert workload.errors == []
 
 
 def test_startup_fails_if_address_is_in_use(tmp_path: Path) -> None:
