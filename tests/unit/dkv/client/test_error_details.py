@@ -87,6 +87,13 @@ def test_timeout_names_the_duration_and_the_node(store: MemoryCluster) -> None:
             call()
 
 
+def test_put_with_ttl_reports_an_existing_key(store: MemoryCluster) -> None:
+    kv = store.client()
+    with pytest.raises(ConditionFailed, match="already exists"):
+        kv.put("a", "new", expected=0, ttl=60)
+    assert [item.text for item in kv.list("a")] == ["text"]
+
+
 def test_errors_survive_pickling(store: MemoryCluster) -> None:
     with pytest.raises(ConditionFailed) as caught:
         store.client().put("a", "", expected=0)

@@ -3,6 +3,7 @@
 DNS is faked, but probes (test connections) use real local sockets.
 """
 
+import os
 import socket
 import threading
 from collections.abc import Callable, Iterator
@@ -10,7 +11,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from dkv._host.resolver import LookUp, Resolver, Route
+from dkv._host.resolver import LookUp, Resolver, Route, look_up_with_timeout
 from dkv._ids import Address
 from tests.support.host.platforms import linux_only
 from tests.support.waiting import wait_until
@@ -190,3 +191,14 @@ def test_failed_probe_reports_reason() -> None:
     route.refresh(probe=True)
     wait_for_lookup(route)
     assert route.error == "Connection refused"
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_parent_still_resolves_after_a_fork() -> None:
+    """The lookup must run on another thread, because the lock that a fork takes is reentrant."""
+    pid = os.fork()
+    if pid == 0:
+        os._exit(0)
+    os.waitpid(pid, 0)
+    assert look_up_with_timeout(Address("127.0.0.1", 80)) == ("127.0.0.1:80",)
