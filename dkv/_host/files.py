@@ -1,6 +1,12 @@
-"""Open input files, detect changes to files, and sync directories."""
+"""Find and open files, detect changes to them, and sync directories.
+
+Use `exists`, `is_file`, `is_dir` and `list_matching` wherever the answer decides about data, keys
+or backups. The standard library takes a file that it cannot examine for a missing one: `os.path`
+and `Path.glob` in every version, and `Path.exists` and its relatives from Python 3.14.
+"""
 
 import os
+import stat
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -35,6 +41,40 @@ class FileVersion(NamedTuple):
     def from_stat(cls, status: os.stat_result) -> "FileVersion":
         """Return the version of the file that `os.stat` has described."""
         return cls(status.st_ino, status.st_size, status.st_ctime_ns)
+
+
+def exists(path: str | Path, *, follow_symlinks: bool = True) -> bool:
+    """Return whether a path exists, or raise `OSError` if that cannot be determined."""
+    return _file_type(path, follow_symlinks=follow_symlinks) is not None
+
+
+def is_file(path: Path) -> bool:
+    """Like `exists`, but only a regular file counts."""
+    return _file_type(path) == stat.S_IFREG
+
+
+def is_dir(path: Path) -> bool:
+    """Like `exists`, but only a directory counts."""
+    return _file_type(path) == stat.S_IFDIR
+
+
+def _file_type(path: str | Path, *, follow_symlinks: bool = True) -> int | None:
+    try:
+        return stat.S_IFMT(os.stat(path, follow_symlinks=follow_symlinks).st_mode)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+
+
+def list_matching(directory: Path, *patterns: str) -> list[Path]:
+    """Return the sorted entries whose names match any glob pattern. A missing directory has none.
+
+    Raises:
+        OSError: The directory cannot be listed.
+    """
+    try:
+        return sorted(path for path in directory.iterdir() if any(map(path.match, patterns)))
+    except (FileNotFoundError, NotADirectoryError):
+        return []
 
 
 @contextmanager

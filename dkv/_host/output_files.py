@@ -26,7 +26,7 @@ from typing import IO
 
 from dkv._host.disk import UNSUPPORTED_ERRNOS, sync_file
 from dkv._host.file_lock import lock_file
-from dkv._host.files import FileError, inherited_descriptor, is_same_file, sync_directory
+from dkv._host.files import FileError, exists, inherited_descriptor, is_same_file, sync_directory
 from dkv._host.shared_directories import DirectoryEntry, PlantedError, find_entry, own_users
 
 if sys.platform == "win32":
@@ -307,7 +307,7 @@ else:
         except FileExistsError:
             raise
         except OSError:  # The file system has no hard links.
-            if os.path.lexists(target):
+            if exists(target, follow_symlinks=False):
                 raise FileExistsError from None
             os.rename(temp_path, target)
         else:

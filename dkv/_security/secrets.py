@@ -11,6 +11,7 @@ from typing import NamedTuple
 from nacl import exceptions, pwhash, secret
 from nacl.public import PrivateKey
 
+from dkv._host.files import exists
 from dkv._packing import unpack
 from dkv._security.armor import decode_pem
 from dkv._security.errors import CertificateError, CorruptFileError
@@ -99,6 +100,15 @@ def is_encrypted(path: Path) -> bool:
         return ENCRYPTED_MARKER in read_unchecked(path)
     except OSError:
         return False
+
+
+def replacement_needs_passphrase(path: Path) -> bool:
+    """Return whether the key that replaces this one must be encrypted. The file may be missing.
+
+    Raises:
+        OSError: The file cannot be read.
+    """
+    return exists(path) and ENCRYPTED_MARKER in read_unchecked(path)
 
 
 def _describe_corrupt_key(path: Path | str) -> str:

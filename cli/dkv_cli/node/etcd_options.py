@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from dkv._errors import Misconfigured
 from dkv._host.extras import require_etcd_extra
-from dkv._host.files import open_input
+from dkv._host.files import exists, open_input
 from dkv._ids import (
     WILDCARD_HOSTS,
     Address,
@@ -54,7 +54,10 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
     host, port = settings.listen_client
     if is_open:
         _reject_client_cert_options(params)
-    tls_files = _find_tls_files(params, is_open=is_open)
+    try:
+        tls_files = _find_tls_files(params, is_open=is_open)
+    except OSError as error:
+        raise CertificateError(f"cannot read {error.filename}: {error.strerror}") from error
     port_settings = PortSettings(
         node=settings.name,
         data_dir=str(settings.data_dir.absolute()),
@@ -171,7 +174,7 @@ def _find_tls_files(params: dict[str, Any], *, is_open: bool) -> _TlsFiles:
     if cert is None and is_open:
         return _TlsFiles()
     if cert is None:
-        if directory is None or not (cert := directory / f"{name}.etcd.crt").exists():
+        if directory is None or not exists(cert := directory / f"{name}.etcd.crt"):
             missing = f", but {cert} does not exist" if cert else ""
             raise CertificateError(
                 f"the etcd port requires a TLS certificate{missing}. Create one with `dkvctl "
@@ -180,7 +183,7 @@ def _find_tls_files(params: dict[str, Any], *, is_open: bool) -> _TlsFiles:
                 "To let anyone read and write without TLS or authentication, use --etcd-open"
             )
         key = directory / f"{name}.etcd.key"
-    if client_ca is None and directory is not None and (directory / "etcd-ca.crt").exists():
+    if client_ca is None and directory is not None and exists(directory / "etcd-ca.crt"):
         client_ca = directory / "etcd-ca.crt"
     if client_ca is None and params["etcd_client_cert_auth"]:
         raise Misconfigured(

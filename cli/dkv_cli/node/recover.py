@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from dkv._errors import FatalError, Misconfigured
+from dkv._host.files import is_file
 from dkv._host.output_files import check_output, is_stdout
 from dkv_cli.entry_point import PosixCommand
 from dkv_cli.node.quota_option import quota_option
@@ -111,7 +112,7 @@ def _check_outputs(file: Path | None, new_directory: Path | None) -> None:
     if file is not None:
         check_output(file)
     for path in (file, new_directory):
-        if path is not None and path.is_file():
+        if path is not None and is_file(path):
             raise Misconfigured(
                 f"{path} already exists; choose another path or move the file. If it is a backup "
                 f"from an interrupted `dkv recover`, continue with `dkv restore {path}`"

@@ -1,6 +1,5 @@
 """The --reset-access option of `dkv restore` and `dkv recover`."""
 
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -8,6 +7,7 @@ from typing import Any, NamedTuple
 import click
 
 from dkv._errors import Misconfigured
+from dkv._host.files import exists
 from dkv._host.users import as_caller
 from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv_actors.core.kv.access import unpack_access
@@ -79,9 +79,9 @@ def _find_revocation_file(certs: Path | None) -> Path | None:
     """Return the file in the CA directory `certs`, or None if the CA has revoked nothing."""
     if certs:
         with as_caller(certs):
-            if (certs / AUTHORITY_KEY_FILE).exists():
+            if exists(certs / AUTHORITY_KEY_FILE):
                 file = certs / REVOCATION_FILE
-                return file if os.path.lexists(file) else None
+                return file if exists(file, follow_symlinks=False) else None
     raise Misconfigured(
         "--reset-access needs the CA's records, or revoked keys would work again; pass "
         "--revocations with a copy of the file `revoked` in the CA directory, or with "

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dkv._errors import Misconfigured
+from dkv._host.files import exists, is_file, list_matching
 from dkv._host.output_files import check_output, is_stream
 from dkv._security.certificate import CLIENT_ROLES
 from dkv._security.errors import CertificateError
@@ -42,7 +43,7 @@ def write_bundle(path: Path, directory: Path, name: str, target_options: TargetO
     if not trust.server_certificates:
         message = f"{directory / 'trust'} contains no server certificate"
         raise CertificateError(f"{message}; run `dkvctl certs server --dir {directory}` first")
-    if not key.exists():
+    if not exists(key):
         raise CertificateError(
             f"cannot create a bundle: private key {key} does not exist; restore it, or generate a "
             f"new key with `dkvctl certs renew --new-key {name} --dir {directory}`"
@@ -61,7 +62,7 @@ def write_bundle(path: Path, directory: Path, name: str, target_options: TargetO
 
 def rebuild_bundles(directory: CertificateDirectory) -> Iterator[str]:
     """Update the *.dkvkey files in a CA's directory, yielding a status line for each."""
-    for path in sorted(directory.path.glob("*.dkvkey")):
+    for path in list_matching(directory.path, "*.dkvkey"):
         try:
             name = load_bundle(path).certificate.name
             current = directory.current(name)
@@ -76,7 +77,7 @@ def rebuild_bundles(directory: CertificateDirectory) -> Iterator[str]:
 def _load_existing_bundle(path: Path, name: str, trust: Trust) -> Bundle | None:
     """Load the bundle to be replaced. Any other file is an error, because it might be a key."""
     check_output(path)
-    if is_stream(path) or not path.is_file():
+    if is_stream(path) or not is_file(path):
         return None
     hint = "choose another file name, or move the existing file"
     if not is_bundle(read_file(path, max_bytes=MAX_BUNDLE_BYTES)):

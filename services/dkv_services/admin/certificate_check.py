@@ -7,6 +7,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
+from dkv._host.files import exists, is_file
 from dkv._security.certificate import CLIENT_ROLES, ROLES, Certificate
 from dkv._security.errors import CertificateError
 from dkv._security.files import read_file
@@ -51,7 +52,7 @@ def verify_file(path: Path, cacert: Path | None, now_s: int) -> VerifiedFile:
     """
     # Testing for a bundle reads the file, and a pipe cannot be read a second time. A pipe is
     # therefore assumed to contain a plain certificate.
-    if path.is_file() and is_bundle(read_file(path, max_bytes=MAX_BUNDLE_BYTES)):
+    if is_file(path) and is_bundle(read_file(path, max_bytes=MAX_BUNDLE_BYTES)):
         result = _verify_bundle(path, cacert, now_s)
     else:
         trust_path = cacert or find_trust_file(path)
@@ -61,7 +62,7 @@ def verify_file(path: Path, cacert: Path | None, now_s: int) -> VerifiedFile:
         result = VerifiedFile(certificate, _check_key(path, certificate))
     for directory in {path.parent, (cacert or path).parent}:
         file = directory / "revoked"
-        records = read_revocations(directory) if file.is_file() else []
+        records = read_revocations(directory) if is_file(file) else []
         if any(record.covers(result.certificate) for record in records):
             raise CertificateError(
                 f"certificate {path} has been revoked, according to the revocation list in {file}; "
@@ -78,7 +79,7 @@ def find_trust_file(path: Path) -> Path:
         CertificateError: There is no such file.
     """
     trust_path = path.parent / "trust"
-    if not trust_path.exists():
+    if not exists(trust_path):
         raise CertificateError(
             f"cannot verify {path}: no trust file in the same directory; specify one with "
             f"`dkvctl certs verify {path} --cacert FILE`"
@@ -100,7 +101,7 @@ def _verify_bundle(path: Path, cacert: Path | None, now_s: int) -> VerifiedFile:
 
 def _check_key(path: Path, certificate: Certificate) -> KeyStatus:
     key = path.with_suffix(".key")
-    if not key.exists():
+    if not exists(key):
         return KeyStatus.MISSING
     if is_encrypted(key):
         return KeyStatus.ENCRYPTED

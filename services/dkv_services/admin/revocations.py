@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from dkv._errors import after_change
 from dkv._host.clock import now_ms
+from dkv._host.files import exists
 from dkv._security.certificate import Certificate
 from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv._security.trust_file import load_trust
@@ -80,7 +81,7 @@ class RevocationResult(NamedTuple):
 
 def contains_authority(directory: Path, trust_domain: bytes) -> bool:
     """Return whether `directory` holds the CA of this trust domain."""
-    has_key = (directory / AUTHORITY_KEY_FILE).exists()
+    has_key = exists(directory / AUTHORITY_KEY_FILE)
     return has_key and load_trust(directory / "trust").domain == trust_domain
 
 

@@ -29,6 +29,7 @@ from types import TracebackType
 from typing import NamedTuple
 
 from dkv._host.file_lock import lock_directory
+from dkv._host.files import exists, is_file, list_matching
 from dkv._host.shared_directories import check_directory
 from dkv._security.certificate import (
     CLIENT_ROLES,
@@ -40,9 +41,14 @@ from dkv._security.certificate import (
 )
 from dkv._security.errors import CertificateError, CorruptFileError
 from dkv._security.expiry import expires_soon, format_date
-from dkv._security.files import file_stem, read_file
+from dkv._security.files import file_stem, read_file, read_unchecked
 from dkv._security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND, renewal_hint
-from dkv._security.secrets import derive_curve_pair, is_encrypted, read_secret
+from dkv._security.secrets import (
+    derive_curve_pair,
+    is_encrypted,
+    read_secret,
+    replacement_needs_passphrase,
+)
 from dkv._security.trust_file import AuthorityCertificate, Trust, load_trust
 from dkv_services.certs.authority import (
     AUTHORITY_DAYS,
@@ -107,7 +113,7 @@ class CertificateDirectory:
             check_directory(self.path)
             if self._create:
                 self.path.mkdir(mode=0o755, parents=True, exist_ok=True)
-            elif not self.path.exists():
+            elif not exists(self.path):
                 raise CertificateError(self._missing_authority_message())
             self._lock_fd = lock_directory(self.path)
         except OSError as error:
@@ -152,10 +158,10 @@ class CertificateDirectory:
     def _ensure_authority_key(self, new_passphrase: Callable[[], str | None]) -> str:
         """Generate the CA's key unless it exists, and return the action for display."""
         # After a rotation, the trust domain cannot be derived from the CA's key.
-        if any(self.path.glob("*.cert")):
+        if list_matching(self.path, "*.cert"):
             raise CertificateError(self._missing_authority_message())
         path = self.path / AUTHORITY_KEY_FILE
-        if path.exists() and not _is_corrupt(path, "authority"):
+        if exists(path) and not _is_corrupt(path, "authority"):
             return "completed"
         _archive_corrupt_key(path)
         self._authority = create_authority(path, new_passphrase())
@@ -165,7 +171,7 @@ class CertificateDirectory:
         """Return the CA, loading its key on first use."""
         if self._authority is None:
             path = self.path / AUTHORITY_KEY_FILE
-            if not path.exists():
+            if not exists(path):
                 raise CertificateError(self._missing_authority_message())
             self._authority = load_authority(path, self.passphrase_if_needed(path))
             trust = self._read_trust()
@@ -215,11 +221,11 @@ class CertificateDirectory:
 
     def retire(self, path: Path) -> None:
         """Move a file, if it exists, to the previous CA's subdirectory of retired/."""
-        if path.exists():
+        if exists(path):
             archive = self.path / "retired" / fingerprint(self.trust().authority_keys[-1])
             archive.mkdir(parents=True, exist_ok=True)
             targets = (archive / (f"{path.name}.{n}" if n else path.name) for n in count())
-            path.replace(next(target for target in targets if not target.exists()))
+            path.replace(next(target for target in targets if not exists(target)))
 
     def _missing_authority_message(self) -> str:
         path = self.path / AUTHORITY_KEY_FILE
@@ -228,7 +234,7 @@ class CertificateDirectory:
                 f"cannot sign certificates: CA key {path} does not exist; run this command on the "
                 "machine that has the CA key, and set --dir to its directory"
             )
-        if any(self.path.glob("*.cert")):
+        if list_matching(self.path, "*.cert"):
             return (
                 f"{self.path / _TRUST_FILE} is missing or corrupt; copy it from a node, or use "
                 "another directory to create a new cluster"
@@ -325,7 +331,7 @@ class CertificateDirectory:
     def replacement_passphrase(self, old: Certificate, ask: GetPassphrase) -> str | None:
         """Ask for a new key's passphrase if the old key, renamed or not, is encrypted."""
         paths = (self.key_path(old.name), self.key_path(f"{old.name}-{old.serial}"))
-        return ask(paths[0]) if any(map(is_encrypted, paths)) else None
+        return ask(paths[0]) if any(map(replacement_needs_passphrase, paths)) else None
 
     def rekey(
         self,
@@ -349,7 +355,7 @@ class CertificateDirectory:
         self.require_step("clients")
         self.authority()  # If the CA is unavailable, fail before renaming any file.
         passphrase = new_passphrase()  # Likewise if the user aborts the prompt.
-        if self.cert_path(name).exists():
+        if exists(self.cert_path(name)):
             self.cert_path(name).replace(self.cert_path(f"{name}-{old.serial}"))
             self._rename_key(name, old.serial)
         # If an earlier run was interrupted between the two renames, `certify` moves the old key.
@@ -362,7 +368,7 @@ class CertificateDirectory:
         """Rename NAME.key to NAME-SERIAL.key. This works without the key's passphrase."""
         path = self.key_path(name)
         retired = self.key_path(f"{name}-{serial}")
-        if path.exists() and not retired.exists() and path.name.lower() != AUTHORITY_KEY_FILE:
+        if exists(path) and not exists(retired) and path.name.lower() != AUTHORITY_KEY_FILE:
             path.replace(retired)
 
     def revoke(self, records: Sequence[RevocationRecord]) -> None:
@@ -377,7 +383,7 @@ class CertificateDirectory:
 
     def has_x509(self, name: str) -> bool:
         """Return whether `name` has an X.509 certificate for the etcd-compatible API."""
-        return (self.path / f"{file_stem(name)}.etcd.crt").exists()
+        return exists(self.path / f"{file_stem(name)}.etcd.crt")
 
     def newest_by_name(self) -> dict[str, Certificate]:
         """Return each name's newest certificate, even if `rekey` has renamed its file."""
@@ -442,7 +448,7 @@ class CertificateDirectory:
                 f"issue a certificate with role {role}, choose another name, or move the existing "
                 "certificate and key out of the directory"
             )
-        if not key.exists() or is_encrypted(key):
+        if not exists(key) or is_encrypted(key):
             return  # A key that is stored elsewhere or encrypted cannot be compared.
         if derive_curve_pair(read_secret(key, CURVE_KEY_KIND)).public != certificate.curve_key:
             raise CertificateError(
@@ -456,9 +462,9 @@ class CertificateDirectory:
         A key file that is corrupt, revoked or superseded by `rekey` is renamed.
         """
         path = self.key_path(name)
-        if path.exists() and _is_corrupt(path, CURVE_KEY_KIND):
+        if exists(path) and _is_corrupt(path, CURVE_KEY_KIND):
             _archive_corrupt_key(path)
-        if not path.exists():
+        if not exists(path):
             return None
         public = derive_curve_pair(
             read_secret(path, CURVE_KEY_KIND, self.passphrase_if_needed(path))
@@ -477,7 +483,7 @@ class CertificateDirectory:
         """Return the trust file, or None if it is missing or corrupt."""
         path = self.path / _TRUST_FILE
         try:
-            return load_trust(path) if path.exists() else None
+            return load_trust(path) if exists(path) else None
         except CorruptFileError:
             return None
 
@@ -508,7 +514,7 @@ class CertificateDirectory:
         """Return the certificate in NAME.cert, or None if it is missing or corrupt."""
         authorities = self.trust().authority_keys
         path = self.cert_path(name)
-        if not path.exists():
+        if not exists(path):
             return None
         try:
             return read_certificate(read_file(path), authorities, str(path))
@@ -518,10 +524,12 @@ class CertificateDirectory:
     def _read_all_certificates(self, name: str = "") -> Iterator[Certificate]:
         """Yield the certificates of one name or of all, including superseded ones."""
         authorities = self.trust().authority_keys
-        for path in sorted(self.path.glob("*.cert")):
-            if path.name.startswith(file_stem(name)):
+        for path in list_matching(self.path, "*.cert"):
+            if path.name.startswith(file_stem(name)) and is_file(path):
+                # Skipping an unreadable file would hide its key from a revocation or a rotation.
+                content = read_unchecked(path)
                 with suppress(CertificateError):
-                    certificate = read_certificate(read_file(path), authorities, str(path))
+                    certificate = read_certificate(content, authorities, str(path))
                     if name in ("", certificate.name):
                         yield certificate
 
@@ -538,7 +546,7 @@ class CertificateDirectory:
         Raises:
             CertificateError: The key is not available, and the certificate has already expired.
         """
-        if (self.path / AUTHORITY_KEY_FILE).exists():
+        if exists(self.path / AUTHORITY_KEY_FILE):
             return True
         if certificate.not_after < self.now_s:
             message = f"{path} expired on {format_date(certificate.not_after)}"
@@ -580,5 +588,5 @@ def _is_corrupt(key: Path, kind: str) -> bool:
 
 def _archive_corrupt_key(key: Path) -> None:
     """Rename a corrupt key file that has no certificate, if the file exists."""
-    if key.exists():
+    if exists(key):
         key.replace(key.with_suffix(".key.damaged"))

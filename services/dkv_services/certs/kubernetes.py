@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from dkv._errors import Misconfigured
+from dkv._host.files import exists
 from dkv._limits import MAX_MEMBERS
 from dkv._security.certificate import fingerprint
 from dkv._security.errors import CertificateError
@@ -95,7 +96,7 @@ def _render_secret(
     file_by_key = {
         key: file
         for key, file in file_by_key.items()
-        if (directory / file).exists() or file.partition(".")[0] not in revoked
+        if exists(directory / file) or file.partition(".")[0] not in revoked
     }
     # Names are quoted, because YAML would parse some of them as numbers or booleans.
     lines = [

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from dkv._host.clock import now_ms
 from dkv._host.extras import missing_extra
+from dkv._host.files import exists
 from dkv._security.certificate import CLIENT_ROLES, Certificate
 from dkv._security.errors import CertificateError
 from dkv._security.expiry import format_date
@@ -87,7 +88,7 @@ def renew_certificates(
                 "The old CA's certificates are not renewed. Continue with `dkvctl certs rotate`, "
                 "which replaces them."
             )
-        has_x509 = (directory.path / "etcd-ca.crt").exists()
+        has_x509 = exists(directory.path / "etcd-ca.crt")
 
     for certificate in certificates:
         # A revoked key is replaced even without `new_key`.

@@ -20,13 +20,19 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from dkv._host.files import exists, is_file, list_matching
 from dkv._host.output_files import remove_abandoned_temp_files
 from dkv._security.certificate import CLIENT_ROLES, Certificate, fingerprint, read_certificate
 from dkv._security.errors import CertificateError
 from dkv._security.expiry import expires_soon
-from dkv._security.files import read_file
+from dkv._security.files import read_file, read_unchecked
 from dkv._security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND
-from dkv._security.secrets import KEY_PEM_LABEL, derive_curve_pair, is_encrypted, read_secret
+from dkv._security.secrets import (
+    KEY_PEM_LABEL,
+    derive_curve_pair,
+    read_secret,
+    replacement_needs_passphrase,
+)
 from dkv_services.certs.authority import Authority, create_authority, load_authority
 from dkv_services.certs.directory import (
     CertificateDirectory,
@@ -111,17 +117,18 @@ class _Rotation:
         self._get_new_passphrase = get_new_passphrase
         self._trust = directory.trust()
         self._authority_path = directory.path / AUTHORITY_KEY_FILE
-        x509 = create_x509_issuer(directory) if (directory.path / "etcd-ca.crt").exists() else None
+        x509 = create_x509_issuer(directory) if exists(directory.path / "etcd-ca.crt") else None
         self._x509 = x509 if x509 and x509.has_own_authority() else None
 
     def prepare_authority(self, *, lock: bool) -> Authority:
         """Create the new CA's key, or load the one that an interrupted run has created."""
         path = self._authority_path
-        if _next(path).exists():
+        if exists(_next(path)):
             return load_authority(_next(path), self._directory.passphrase_if_needed(_next(path)))
         if len(self._trust.authorities) > 1:
             return self._directory.authority()
-        passphrase = self._get_new_passphrase(path) if lock or is_encrypted(path) else None
+        should_encrypt = lock or replacement_needs_passphrase(path)
+        passphrase = self._get_new_passphrase(path) if should_encrypt else None
         return create_authority(_next(path), passphrase)
 
     def start(self, authority: Authority) -> Iterator[str]:
@@ -152,7 +159,7 @@ class _Rotation:
 
     def _certify_next_key(self, authority: Authority, old: Certificate) -> Certificate:
         path = _next(self._directory.key_path(old.name))
-        if not path.exists():
+        if not exists(path):
             write_secret(path, CURVE_KEY_KIND, generate_curve_pair().secret, None)
         serial = self._directory.next_serial(old.name)
         return authority.certify(old.name, _public_key(path), old.role, serial, lifetime_days(old))
@@ -182,8 +189,8 @@ class _Rotation:
             if directory.has_old_issuer(new) or is_replaced or self._is_revoked(old or new):
                 continue
             key = directory.key_path(new.name)
-            found = _next(key) if _next(key).exists() else key
-            if not found.exists() or _public_key(found) != new.curve_key:
+            found = _next(key) if exists(_next(key)) else key
+            if not exists(found) or _public_key(found) != new.curve_key:
                 raise CertificateError(
                     f"{_next(key)} is missing, or is not the key that the trust file announces; "
                     "restore it from a backup of the CA directory"
@@ -234,19 +241,20 @@ class _Rotation:
 
     def _retire_old_files(self) -> None:
         directory = self._directory
-        for path in sorted(directory.path.glob("*.cert")):
+        for path in filter(is_file, list_matching(directory.path, "*.cert")):
+            content = read_unchecked(path)
             with suppress(CertificateError):  # Only the old CA's certificates pass.
-                read_certificate(read_file(path), self._trust.authority_keys[1:])
+                read_certificate(content, self._trust.authority_keys[1:])
                 directory.retire(path)
         # A key that stayed without a certificate could later be certified by the new CA.
-        for path in [*directory.path.glob("*.key"), *directory.path.glob("*.key.next")]:
-            is_used = path == self._authority_path or path.with_suffix(".cert").exists()
+        for path in list_matching(directory.path, "*.key", "*.key.next"):
+            is_used = path == self._authority_path or exists(path.with_suffix(".cert"))
             with suppress(CertificateError):
                 if not is_used and KEY_PEM_LABEL.encode() in read_file(path):
                     directory.retire(path)
 
     def _install_key(self, path: Path) -> None:
-        if _next(path).exists():
+        if exists(_next(path)):
             self._directory.retire(path)
             _next(path).replace(path)
 

@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import NamedTuple
 
+from dkv._host.files import exists
 from dkv._security.errors import CertificateError
 from dkv._security.files import read_file
 from dkv_services.certs.writing import replace_file
@@ -39,7 +40,7 @@ def read_progress(directory: Path) -> RotationProgress:
         CertificateError: The file is malformed.
     """
     path = directory / _FILE_NAME
-    if not path.exists():
+    if not exists(path):
         return RotationProgress()
     step, _, state = read_file(path).decode(errors="replace").strip().partition(" ")
     if step not in STEPS or state not in ("begun", "done"):

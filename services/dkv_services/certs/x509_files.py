@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from dkv._host.files import exists, list_matching
 from dkv._ids import check_name, check_user_name
 from dkv._limits import MIB
 from dkv._security.certificate import fingerprint
@@ -165,7 +166,7 @@ class X509Issuer:
                 yield self._ensure_certificate(name, _subject_alt_names(old), days, renew=True)
 
     def _issued_certificates(self) -> Iterator[tuple[str, x509.Certificate]]:
-        for path in sorted(self._directory.path.glob(f"*{_CERT_SUFFIX}")):
+        for path in list_matching(self._directory.path, f"*{_CERT_SUFFIX}"):
             certificate = _load_certificate(path)
             if certificate is not None and self._is_issued_by_ca(certificate):
                 yield unquote(path.name.removesuffix(_CERT_SUFFIX)), certificate
@@ -179,7 +180,7 @@ class X509Issuer:
         key_path = path.with_suffix(".key")
         # A native dkv key for the name "NAME.etcd" has the same file name, and must not be
         # replaced.
-        if key_path.exists() and b"BEGIN DKV" in read_file(key_path):
+        if exists(key_path) and b"BEGIN DKV" in read_file(key_path):
             raise CertificateError(
                 f"cannot create an etcd certificate for {name}: {key_path} is already in use as "
                 f"the private key of a client or node named {name}.etcd; choose another name"
@@ -326,7 +327,7 @@ class X509Issuer:
         if self._has_old_issuer(certificate):
             return self._directory.has_reached(_rotation_step(certificate))
         start, end = _validity_period(certificate)
-        if (self._directory.path / AUTHORITY_KEY_FILE).exists():
+        if exists(self._directory.path / AUTHORITY_KEY_FILE):
             return expires_soon(start, end, self._now_s)
         return end < self._now_s
 
@@ -351,7 +352,7 @@ class X509Issuer:
 
 def _load_certificates(path: Path) -> list[x509.Certificate]:
     """Return the certificates in a file, or none if the file is missing or corrupt."""
-    if path.exists():
+    if exists(path):
         with suppress(ValueError):
             return x509.load_pem_x509_certificates(read_file(path, max_bytes=MIB))
     return []
@@ -367,7 +368,7 @@ def _rotation_step(certificate: x509.Certificate) -> str:
 
 def _is_key_mismatched(path: Path, certificate: x509.Certificate) -> bool:
     """Return whether the key file contains anything other than the certificate's key."""
-    if not path.exists():
+    if not exists(path):
         return False  # The key may be stored elsewhere.
     try:
         key = serialization.load_pem_private_key(read_file(path), None)

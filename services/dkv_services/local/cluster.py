@@ -13,6 +13,7 @@ from pathlib import Path
 
 from dkv._errors import DkvError, ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
+from dkv._host.files import exists
 from dkv._host.output_files import check_output
 from dkv._host.parent_death import ParentWatchdog
 from dkv._host.tcp_port import listen
@@ -87,8 +88,8 @@ def _check_ports(peer_port: int, client_port: int) -> None:
 def _ensure_certificates(directory: Path, console: Console) -> None:
     """Create missing certificates and renew expiring ones."""
     certs = directory / "certs"
-    nodes_with_data = [name for name in _NODE_NAMES if (directory / name / "log.db").exists()]
-    if nodes_with_data and not (certs / "trust").exists():
+    nodes_with_data = [name for name in _NODE_NAMES if exists(directory / name / "log.db")]
+    if nodes_with_data and not exists(certs / "trust"):
         raise CertificateError(
             f"{directory / nodes_with_data[0]} contains data, but the cluster's certificates are "
             f"missing. Restore {certs}, or start a new cluster with a different --dir. If the "

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from dkv._errors import Misconfigured
+from dkv._host.files import exists
 from dkv._host.shared_directories import PlantedError, walk
 from dkv._host.users import ROOT, Account, acting_as, find_account, find_owner, is_root
 from dkv_actors.runtime.storage.data_dir import has_log
@@ -33,7 +34,7 @@ def as_node_user(
         return
     owner = find_owner(directory)
     is_known = owner == ROOT or (if_empty and has_log(directory))
-    if key_file and key_file.exists():
+    if key_file and exists(key_file):
         _check_key_owner(directory, owner, key_file)
         is_known = is_known or key_file.stat().st_uid == owner.uid
     if not is_known:

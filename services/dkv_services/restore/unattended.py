@@ -13,13 +13,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dkv._errors import ExitCode, FatalError, Misconfigured
-from dkv._host.files import inherited_descriptor
+from dkv._host.files import exists, inherited_descriptor
 from dkv._ids import Address
 from dkv._limits import INT_MAX
 from dkv_actors.core.messages.entries import EntryKind
 from dkv_actors.runtime.process.join_client import PeerCredentials, ask_peers
 from dkv_actors.runtime.process.joining import JoinPendingError
 from dkv_actors.runtime.storage.data_dir import DataDirectory, list_node_files
+from dkv_actors.runtime.storage.errors import storage_errors
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from dkv_actors.runtime.storage.restore_marker import has_data
 from dkv_actors.runtime.storage.start_checks import read_seed
@@ -97,8 +98,9 @@ class UnattendedRestore(NamedTuple):
         return "" if readable else self._describe_missed_deadline()
 
     def _has_data(self) -> bool:
-        if not list_node_files(self.directory):
-            return False
+        with storage_errors(self.directory):
+            if not list_node_files(self.directory):
+                return False
         restore_id = b""
         # The node reports a directory that is locked or unreadable.
         with suppress(FatalError, SqliteLogStore.errors), closing(DataDirectory(self.directory)):
@@ -123,7 +125,7 @@ class UnattendedRestore(NamedTuple):
 
 def _read_pending_restore_id(directory: Path) -> bytes:
     """Return the id of the directory's restore, or b"" unless it is still waiting to bootstrap."""
-    if not (directory / "log.db").exists():
+    if not exists(directory / "log.db"):
         return b""
     with closing(SqliteLogStore(directory / "log.db")) as log:
         hard_state = log.hard_state()

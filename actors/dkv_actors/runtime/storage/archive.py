@@ -15,7 +15,7 @@ from contextlib import closing
 from pathlib import Path
 
 from dkv._errors import ExitCode, FatalError
-from dkv._host.files import sync_directory
+from dkv._host.files import exists, is_dir, list_matching, sync_directory
 from dkv_actors.runtime.storage.data_dir import list_node_files
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
 
@@ -24,7 +24,7 @@ MAX_ARCHIVED_DIRECTORIES = 2  # Data directories that a node keeps from earlier 
 
 def was_evicted(directory: Path) -> bool:
     """Return whether a cluster has ever evicted the node in this data directory."""
-    return (directory / "former").is_dir()
+    return is_dir(directory / "former")
 
 
 def mark_evicted(directory: Path, disk_id: int) -> None:
@@ -53,7 +53,7 @@ def archive_evicted(directory: Path) -> Path | None:
     """
     archive_path = None
     try:
-        for staging_dir in directory.glob("former/moving-*"):
+        for staging_dir in list_matching(directory / "former", "moving-*"):
             # An operator may have replaced the files since they were marked.
             disk_id = _read_disk_id(directory)
             is_partly_moved = not disk_id and any(staging_dir.iterdir())
@@ -78,7 +78,7 @@ def archive_evicted(directory: Path) -> Path | None:
 
 def _read_disk_id(directory: Path) -> int:
     """Return the disk id from the directory's log, or 0 if there is none."""
-    if not (directory / "log.db").exists():
+    if not exists(directory / "log.db"):
         return 0
     with closing(SqliteLogStore(directory / "log.db")) as log:
         hard_state = log.hard_state()
@@ -87,7 +87,7 @@ def _read_disk_id(directory: Path) -> int:
 
 def _has_replicated_entries(directory: Path) -> bool:
     """Return whether the log ever grew beyond entry 1, which every node creates by itself."""
-    if not (directory / "log.db").exists():
+    if not exists(directory / "log.db"):
         return False
     with closing(SqliteLogStore(directory / "log.db")) as log:
         hard_state = log.hard_state()

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
-from dkv._host.files import sync_directory
+from dkv._host.files import exists, list_matching, sync_directory
 from dkv._host.shared_directories import check_directory, find_entry
 from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.runtime.storage.disk_space import FileDiskSpace, has_free_space
@@ -47,7 +47,7 @@ _NODE_FILE_PATTERNS = (
 
 def list_node_files(directory: Path) -> list[Path]:
     """Return the files that a node may have written, ignoring others such as `lost+found`."""
-    return sorted({path for pattern in _NODE_FILE_PATTERNS for path in directory.glob(pattern)})
+    return list_matching(directory, *_NODE_FILE_PATTERNS)
 
 
 def has_log(directory: Path) -> bool:
@@ -115,7 +115,7 @@ def open_state(
     """
     stores = []
     corrupt: dict[Path, FatalError] = {}
-    for path in sorted([*directory.glob("state.db"), *directory.glob("state.*.db")]):
+    for path in list_matching(directory, "state.db", "state.*.db"):
         try:
             stores.append(SqliteStateStore(path, disk_id, guard, wake))
         except FatalError as error:
@@ -174,7 +174,7 @@ class DataDirectory:
             # Owners change for harmless reasons in containers, which must not cost a node its data.
             if not has_log(directory):
                 _check_not_planted(directory)
-            if not directory.exists():
+            if not exists(directory):
                 directory.mkdir(mode=0o700, parents=True)
                 sync_directory(directory.parent)
             self._lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -211,7 +211,7 @@ class DataDirectory:
             FatalError: The file cannot be opened, or is empty although a state exists.
         """
         log_store = SqliteLogStore(self.path / "log.db", self.guard)
-        if log_store.is_new and any(self.path.glob("state*.db")):
+        if log_store.is_new and list_matching(self.path, "state*.db"):
             raise FatalError(
                 ExitCode.STORAGE_FAULT,
                 f"{self.path} contains state.db, but log.db is missing or empty. If log.db was "

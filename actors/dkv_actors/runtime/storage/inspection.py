@@ -13,6 +13,7 @@ from typing import Any
 
 from dkv._errors import ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
+from dkv._host.files import exists, list_matching
 from dkv._host.users import as_caller, open_as_caller
 from dkv_actors.core.kv.access import access_summary
 from dkv_actors.core.kv.incarnation import Incarnation
@@ -61,13 +62,12 @@ def copy_data_directory(directory: Path, scratch: Path | None = None) -> Iterato
 
 
 def _list_data_files(directory: Path) -> list[Path]:
-    if not (directory / "log.db").exists():
+    if not exists(directory / "log.db"):
         raise Misconfigured(f"{directory} is not a data directory: log.db not found")
     if has_older_format(directory):
         raise older_format_error(directory)
     _check_not_in_use(directory)
-    # `Path.glob` would treat a directory that cannot be listed as empty.
-    return [file for file in directory.iterdir() if any(map(file.match, _FILE_PATTERNS))]
+    return list_matching(directory, *_FILE_PATTERNS)
 
 
 def _check_not_in_use(directory: Path) -> None:

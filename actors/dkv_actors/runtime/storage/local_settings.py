@@ -23,6 +23,7 @@ import sqlitedict
 from sqlitedict import SqliteDict
 
 from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
+from dkv._host.files import exists
 from dkv._packing import pack, unpack
 from dkv_actors.runtime.storage.errors import storage_error
 from dkv_actors.runtime.storage.sqlite import find_corruption
@@ -92,7 +93,7 @@ class LocalSettings:
 
     def _install_file(self, new_path: Path, corruption: str) -> None:
         quarantine_path = self._path.with_name(f"{self._path.name}.damaged")
-        if corruption and self._path.exists():
+        if corruption and exists(self._path):
             os.replace(self._path, quarantine_path)
             self._warn(
                 f"renamed the corrupt file {self._path} to {quarantine_path.name} ({corruption})"

@@ -9,7 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 from dkv._errors import ExitCode, FatalError
-from dkv._host.files import sync_directory
+from dkv._host.files import exists, list_matching, sync_directory
 from dkv_actors.runtime.storage.data_dir import check_no_node_files, list_node_files
 from dkv_actors.runtime.storage.errors import storage_errors
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
@@ -39,7 +39,7 @@ def remove(directory: Path) -> None:
 
 def clean_up(directory: Path) -> bool:
     """Delete what an interrupted restore has written, and return whether the mark remains."""
-    if not (directory / _MARKER_FILE).exists():
+    if not exists(directory / _MARKER_FILE):
         return False
     if has_data(directory):  # The restore did complete, or the old files were put back.
         remove(directory)
@@ -61,9 +61,9 @@ def has_data(directory: Path) -> bool:
     Raises:
         FatalError: A fault of the environment keeps the files from being read.
     """
-    is_marked = (directory / _MARKER_FILE).exists()
-    if not (directory / "log.db").exists():
-        return (directory / "watermark").exists() if is_marked else bool(list_node_files(directory))
+    is_marked = exists(directory / _MARKER_FILE)
+    if not exists(directory / "log.db"):
+        return exists(directory / "watermark") if is_marked else bool(list_node_files(directory))
     try:
         with storage_errors(directory), closing(SqliteLogStore(directory / "log.db")) as log:
             hard_state = log.hard_state()
@@ -80,4 +80,4 @@ def has_data(directory: Path) -> bool:
         return True
     if watermark and watermark.index > 1:
         return True
-    return not (hard_state and watermark) and any(directory.glob("state*.db*"))
+    return not (hard_state and watermark) and any(list_matching(directory, "state*.db*"))

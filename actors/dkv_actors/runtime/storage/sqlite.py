@@ -27,7 +27,7 @@ from typing import NamedTuple
 
 from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv._host.disk import sync_file
-from dkv._host.files import sync_directory
+from dkv._host.files import exists, sync_directory
 from dkv_actors.runtime.storage.errors import storage_error
 from dkv_actors.runtime.storage.file_guard import FileGuard
 
@@ -147,7 +147,7 @@ class Database:
             FatalError: The WAL exists without its database, in which case SQLite would delete it.
         """
         self._has_wal = False
-        if not self._wal_path.exists():
+        if not exists(self._wal_path):
             return
         wal = os.open(self._wal_path, os.O_RDWR | os.O_CLOEXEC)
         try:
@@ -155,7 +155,7 @@ class Database:
             self._has_wal = os.fstat(wal).st_size > _WAL_HEADER_BYTES
         finally:
             os.close(wal)
-        if self._has_wal and not self.path.exists():
+        if self._has_wal and not exists(self.path):
             raise FatalError(
                 ExitCode.STORAGE_FAULT,
                 f"{self.path} is missing, but {self._wal_path.name} exists. If the file was "
@@ -346,7 +346,7 @@ class Database:
 
 def find_corruption(path: Path) -> str:
     """Check a closed file's integrity, and read all its rows. Return the first problem, or ""."""
-    if not path.exists():
+    if not exists(path):
         return ""
     try:
         with closing(sqlite3.connect(path)) as file:

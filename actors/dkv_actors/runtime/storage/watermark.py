@@ -25,7 +25,7 @@ from hashlib import blake2b
 from pathlib import Path
 
 from dkv._host.disk import sync_data, sync_file
-from dkv._host.files import is_same_file, sync_directory
+from dkv._host.files import exists, is_same_file, sync_directory
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, Watermark
 from dkv_actors.core.messages.entries import CHECKSUM_BYTES
 from dkv_actors.core.messages.messages import DiskAck
@@ -68,7 +68,7 @@ class FileWatermarkStore:
             raise storage_error(path, error) from error
 
     def _open(self) -> None:
-        is_new = not self._path.exists()
+        is_new = not exists(self._path)
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         if is_new:
             os.pwrite(self._file, bytes(2 * SLOT_BYTES), 0)
@@ -126,7 +126,7 @@ class FileWatermarkStore:
         if is_same_file(self._file, self._path):
             return False
         directory = self._path.parent
-        return directory.exists() and os.path.samestat(directory.stat(), self._directory_stat)
+        return exists(directory) and os.path.samestat(directory.stat(), self._directory_stat)
 
     def close(self) -> None:
         """Close the file."""

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
+from dkv._host.files import exists
 from dkv._ids import check_user_name
 from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv.client import Client, RequestError, User
@@ -201,7 +202,7 @@ def _find_ca_directory(directory: Path, credentials_file: object) -> Path:
     """
     if _is_dir_option_default() and isinstance(credentials_file, str):
         candidate = Path(credentials_file).parent
-        if (candidate / AUTHORITY_KEY_FILE).exists():
+        if exists(candidate / AUTHORITY_KEY_FILE):
             return candidate
     return directory
 

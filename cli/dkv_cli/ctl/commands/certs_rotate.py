@@ -6,7 +6,7 @@ import click
 
 from dkv._errors import DkvError
 from dkv._host.clock import now_ms
-from dkv._host.files import open_input
+from dkv._host.files import exists, open_input
 from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv_cli.ctl.commands.certs import dir_option, open_ca, prompt_replacement_passphrase
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
@@ -140,7 +140,7 @@ def _check_ready(
 ) -> None:
     if step == "start":
         # A node's directory looks the same, and must not get a CA key by mistake.
-        if not (ca.path / AUTHORITY_KEY_FILE).exists():
+        if not exists(ca.path / AUTHORITY_KEY_FILE):
             raise PreconditionError(
                 f"{ca.path / AUTHORITY_KEY_FILE} does not exist; set --dir to the CA directory, or "
                 "add --force if the CA key is lost"

@@ -18,6 +18,7 @@ from pathlib import Path
 import click
 
 from dkv._errors import DkvError, before_write
+from dkv._host.files import exists, list_matching
 from dkv._host.platforms import DEFAULT_EDITOR, IS_WINDOWS, split_command
 from dkv._host.signals import existing_signals
 from dkv._host.variables import read_variable
@@ -162,8 +163,8 @@ def _locate_edits(file: Path, value: bytes) -> str:
     A killed editor may leave unsaved text in another file in the same directory.
     """
     with suppress(OSError):
-        if not file.exists() or file.read_bytes() == value:
-            has_other_files = any(path != file for path in file.parent.glob("*"))
+        if not exists(file) or file.read_bytes() == value:
+            has_other_files = any(path != file for path in list_matching(file.parent, "*"))
             return (
                 f"The editor may have left unsaved text in {file.parent}" if has_other_files else ""
             )

@@ -206,3 +206,25 @@ def test_revoked_node_gets_no_new_certificate_of_either_kind(certs: CaFixture) -
         directory.revoke([RevocationRecord("n1", directory.require_newest("n1").serial, None)])
     run(certs, ("start", "clients", "nodes", "finish"))
     assert not list(certs.path.glob("n1.*"))
+
+
+@pytest.mark.usefixtures("enforced_permissions")
+@pytest.mark.parametrize(
+    ("file", "step"),
+    [
+        ("authority.key", "start"),
+        ("admin.key", "clients"),
+        ("admin.cert", "clients"),
+        ("admin.cert", "finish"),
+    ],
+)
+def test_unreadable_file_stops_a_step(certs: CaFixture, file: str, step: str) -> None:
+    """Otherwise a name would be left behind, or a plain key might replace an encrypted one."""
+    before = certs.files()
+    run(certs, STEPS[: STEPS.index(step)])
+    (certs.path / file).chmod(0)
+    with pytest.raises(PermissionError, match=file):
+        run(certs, (step,))
+    (certs.path / file).chmod(0o600)
+    run(certs, STEPS[STEPS.index(step) :])
+    assert_rotated(certs, before)
