@@ -13,6 +13,7 @@ RUN systemctl mask systemd-udevd.service systemd-udev-trigger.service systemd-sy
 RUN ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519 \
     && cp /root/.ssh/id_ed25519.pub /root/.ssh/authorized_keys \
     && echo "* $(cat /etc/ssh/ssh_host_ed25519_key.pub)" >/root/.ssh/known_hosts
+RUN echo 'session optional pam_umask.so umask=077' >>/etc/pam.d/sshd
 ENV container=docker
 WORKDIR /root
 # Docker mounts cgroups read-only. In a private cgroup namespace, the new mount contains only the

@@ -1,6 +1,7 @@
 """The four hosts and the workstation of the installation guide, as containers that boot systemd.
 
-Only the workstation has the source code and access to a package index.
+Only the workstation has the source code and access to a package index. All shells have the umask
+077, as on hardened hosts.
 """
 
 import re
@@ -103,7 +104,7 @@ class Host:
         eventually(lambda: self.run(f"{command} | grep '{text}'"), f"{self.name} logs {text}")
 
     def _shell(self, commands: str) -> list[str]:
-        script = f"touch ~/.variables; . ~/.variables\n{commands}"
+        script = f"umask 077; touch ~/.variables; . ~/.variables\n{commands}"
         return ["docker", "exec", "--interactive", self.container, "bash", "-c", script]
 
 
@@ -127,7 +128,7 @@ class Site:
             host.create()
         workstation = self.workstation.container
         run("docker", "network", "connect", "bridge", workstation)
-        archive = ["tar", "--create", "--exclude=__pycache__", *_SOURCE.split()]
+        archive = ["tar", "--create", "--exclude=__pycache__", "--mode=go=", *_SOURCE.split()]
         source = subprocess.check_output(archive, cwd=ROOT)
         run("docker", "exec", "--interactive", workstation, "tar", "--extract", input=source)
 

@@ -146,6 +146,7 @@ def test_certificates_are_renewed_without_restart(site: Site) -> None:
     site.run(*section(RENEWAL))
     for host, pid, old_certificates in before:
         assert not certificates(host) & old_certificates
+        host.run("runuser -u dkv -- cat /etc/dkv*/*.cert")
         host.wait_for_log("reloaded certificates")
         host.run(f"systemctl reload {host.unit}")
         assert host.unit_property("MainPID") == pid
