@@ -40,6 +40,8 @@ RUN python3 -m compileall -q -x '/(test|tests|idlelib|lib2to3|tkinter|turtledemo
 COPY --from=build /opt/dkv /opt/dkv
 COPY compose/certs.sh /opt/dkv/bin/dkv-certs
 COPY compose/backup.sh /opt/dkv/bin/dkv-backup
+# COPY keeps the modes that the umask gave the checkout.
+RUN chmod 755 /opt/dkv/bin/dkv-certs /opt/dkv/bin/dkv-backup
 # A new volume inherits the owner and mode of its mount point.
 RUN groupadd --system --gid 10001 dkv \
     && useradd --system --uid 10001 --gid dkv --home-dir /data --no-log-init dkv \

@@ -21,6 +21,7 @@ build_fallback_image() {
         exit 1
     fi
     log "Cannot pull $1; building $fallback_image from Debian packages, which takes a few minutes..."
+    umask 022 # All users of the image must be able to read its files.
     rootfs=$(mktemp -d)
     output=$(mktemp)
     trap 'rm -rf "$rootfs" "$output"' EXIT

@@ -27,7 +27,17 @@ wait_for() {
     done
 }
 
+# Prometheus and Grafana run as other users, who cannot read a checkout with a strict umask.
+share_monitoring_files() {
+    for path in prometheus.yml alerts.yml grafana/dkv.json grafana/provisioning \
+        grafana/provisioning/dashboards grafana/provisioning/dashboards/dkv.yaml \
+        grafana/provisioning/datasources grafana/provisioning/datasources/prometheus.yaml; do
+        chmod -f a+rX "$path" || true # It may have been removed, or belong to someone else.
+    done
+}
+
 require_all_overlays
+case $(setting COMPOSE_FILE) in *monitoring.yaml*) share_monitoring_files ;; esac
 $compose up --detach --build
 echo "Waiting for the cluster to become healthy..."
 deadline=$(($(date +%s) + timeout_s))

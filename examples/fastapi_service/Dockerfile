@@ -12,7 +12,7 @@ COPY services /src/services
 COPY cli /src/cli
 RUN /opt/greeter/bin/pip install --no-cache-dir -c /src/runtime.txt /src
 WORKDIR /app
-COPY examples/fastapi_service/greeter.py .
+COPY --chown=1000 examples/fastapi_service/greeter.py .
 USER 1000
 EXPOSE 8000
 CMD ["/opt/greeter/bin/uvicorn", "--factory", "greeter:create_app", "--host", "0.0.0.0"]

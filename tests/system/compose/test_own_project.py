@@ -40,6 +40,7 @@ class Reader:
             text = block.content.replace("image: dkv", f"image: {NAME}")
             text = re.sub(r"FROM python:\S+", f"FROM {PYTHON_IMAGE}", text)
             file_name = text.splitlines()[0].removeprefix("# ")
+            (self.directory / file_name).touch(0o600)  # As with the umask 077.
             (self.directory / file_name).write_text(text)
 
 

@@ -1,6 +1,9 @@
 """`make compose-up`, with a shell script in place of Docker."""
 
 import os
+import re
+import shutil
+import stat
 import subprocess
 from pathlib import Path
 
@@ -20,18 +23,19 @@ if [ "$1" = ps ]; then echo "$STARTED_WITH"; fi
 
 
 def _compose_up(
-    directory: Path, fail_once: str, wait_s: int, **variables: str
+    directory: Path, fail_once: str, wait_s: int, *options: str, **variables: str
 ) -> subprocess.CompletedProcess[str]:
     docker = directory / "docker"
     docker.write_text(FAKE_DOCKER)
     docker.chmod(0o755)
     return subprocess.run(
-        ["make", "compose-up", f"WAIT_SECONDS={wait_s}"],
+        ["make", *options, "compose-up", f"WAIT_SECONDS={wait_s}"],
         cwd=COMPOSE_DIRECTORY.parent,
         env={
             "PATH": f"{directory}:{os.environ['PATH']}",
             "FAIL_ONCE": fail_once,
             "DKV_BACKUP_URL": "./backups",
+            "COMPOSE_FILE": "compose.yaml",
             **variables,
         },
         capture_output=True,
@@ -83,3 +87,19 @@ def test_unlisted_overlay_is_refused(
         assert f"started with {unlisted}, which COMPOSE_FILE does not list" in result.stderr
     else:
         assert result.returncode == 0, result.stderr
+
+
+@pytest.mark.ci
+def test_only_the_monitoring_files_of_a_private_checkout_become_readable(tmp_path: Path) -> None:
+    compose = tmp_path / "compose"
+    shutil.copytree(COMPOSE_DIRECTORY, compose, ignore=shutil.ignore_patterns("backups"))
+    shutil.copy(COMPOSE_DIRECTORY.parent / "Makefile", tmp_path)
+    mounts = re.findall(r"- \./(.+?):", (compose / "monitoring.yaml").read_text())
+    mounted = {path for name in mounts for path in (compose / name, *compose.glob(f"{name}/**/*"))}
+    (compose / "grafana/provisioning/datasources/secret.yaml").touch()
+    subprocess.run(["chmod", "-R", "go=", compose], check=True)
+
+    files = "compose.yaml:monitoring.yaml"
+    result = _compose_up(tmp_path, "nothing", 0, f"--directory={tmp_path}", COMPOSE_FILE=files)
+    assert result.returncode == 0, result.stderr
+    assert {path for path in compose.rglob("*") if path.stat().st_mode & stat.S_IROTH} == mounted
