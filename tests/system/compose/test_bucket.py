@@ -37,18 +37,19 @@ def _start_s3(image: str, stack: ExitStack) -> None:
 @pytest.fixture
 def project(tmp_path: Path) -> Iterator[Project]:
     """A project on the network of an S3 server, which survives `docker compose down`."""
-    try:
-        project = Project("dkv-bucket-test", find_base_image())
-    except MissingPrerequisiteError as error:
-        pytest.skip(str(error))
     overlay = tmp_path / "network.yaml"
     overlay.write_text(json.dumps({"networks": {"default": {"name": S3, "external": True}}}))
-    project.use_overlays(str(overlay))
-    project.configure(DKV_BACKUP_URL="s3://backups/dkv", DKV_BACKUP_NO_ENCRYPTION="true")
-    project.configure(AWS_ENDPOINT_URL=f"http://{S3}:8333", **CREDENTIALS)
     with ExitStack() as stack:
-        _start_s3(project.base, stack)
-        yield stack.enter_context(closing(project))
+        try:
+            base = find_base_image()
+            _start_s3(base, stack)
+            project = stack.enter_context(closing(Project("dkv-bucket-test", base)))
+        except MissingPrerequisiteError as error:
+            pytest.skip(str(error))
+        project.use_overlays(str(overlay))
+        project.configure(DKV_BACKUP_URL="s3://backups/dkv", DKV_BACKUP_NO_ENCRYPTION="true")
+        project.configure(AWS_ENDPOINT_URL=f"http://{S3}:8333", **CREDENTIALS)
+        yield project
 
 
 def _lose_volumes(project: Project, *nodes: str) -> None:
