@@ -25,7 +25,7 @@ from dkv._host.output_files import remove_abandoned_temp_files
 from dkv._security.certificate import CLIENT_ROLES, Certificate, fingerprint, read_certificate
 from dkv._security.errors import CertificateError
 from dkv._security.expiry import expires_soon
-from dkv._security.files import read_file, read_unchecked
+from dkv._security.files import read_unchecked
 from dkv._security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND
 from dkv._security.secrets import (
     KEY_PEM_LABEL,
@@ -248,10 +248,10 @@ class _Rotation:
                 directory.retire(path)
         # A key that stayed without a certificate could later be certified by the new CA.
         for path in list_matching(directory.path, "*.key", "*.key.next"):
-            is_used = path == self._authority_path or exists(path.with_suffix(".cert"))
-            with suppress(CertificateError):
-                if not is_used and KEY_PEM_LABEL.encode() in read_file(path):
-                    directory.retire(path)
+            certificates = (path.with_suffix(".cert"), path.with_suffix(".crt"))
+            is_used = path == self._authority_path or any(map(exists, certificates))
+            if not is_used and is_file(path) and KEY_PEM_LABEL.encode() in read_unchecked(path):
+                directory.retire(path)
 
     def _install_key(self, path: Path) -> None:
         if exists(_next(path)):

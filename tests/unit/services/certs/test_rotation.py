@@ -228,3 +228,11 @@ def test_unreadable_file_stops_a_step(certs: CaFixture, file: str, step: str) ->
     (certs.path / file).chmod(0o600)
     run(certs, STEPS[STEPS.index(step) :])
     assert_rotated(certs, before)
+
+
+@pytest.mark.usefixtures("enforced_permissions")
+def test_unreadable_key_without_a_certificate_is_not_left_behind(certs: CaFixture) -> None:
+    run(certs, STEPS[: STEPS.index("finish")])
+    (certs.path / "former.key").touch(0)
+    with pytest.raises(PermissionError, match=r"former\.key"):
+        run(certs, ("finish",))
