@@ -225,6 +225,7 @@ wheel: $(INSTALLED)-runtime  ## Build dist/*.whl: dkv and its dependencies, incl
 
 VERSION = $(shell sed -n 's/^version = "\(.*\)"$$/\1/p' pyproject.toml)
 REPOSITORY := dkv
+PACKAGES_DIR := build/packages
 
 image:  ## Build the container image for this machine's architecture, tagged with the version: REPOSITORY=dkv.
 	@base=$$(sh compose/base.sh "$(BASE_IMAGE)") \
@@ -233,13 +234,13 @@ image:  ## Build the container image for this machine's architecture, tagged wit
 	@docker run --rm $(REPOSITORY):$(VERSION) --version | grep -F $(VERSION)
 
 packages: $(INSTALLED)-release image  ## Build all that a release publishes: that image, and in build/packages/ the wheel, source archive and chart (needs Helm).
-	@rm -rf build/packages build/chart
-	@$(BIN)/python -m build --quiet --outdir build/packages
-	@$(BIN)/twine check --strict build/packages/*
+	@rm -rf "$(PACKAGES_DIR)" build/chart
+	@$(BIN)/python -m build --quiet --outdir "$(PACKAGES_DIR)"
+	@$(BIN)/twine check --strict "$(PACKAGES_DIR)"/*
 	@cp -R kubernetes/dkv build/chart
 	@sed 's|^  repository: dkv$$|  repository: $(REPOSITORY)|' kubernetes/dkv/values.yaml >build/chart/values.yaml
-	@helm package build/chart --destination build/packages
-	@cd build/packages && sha256sum dkv-* | tee SHA256SUMS
+	@helm package build/chart --destination "$(PACKAGES_DIR)"
+	@cd "$(PACKAGES_DIR)" && sha256sum dkv-* | tee SHA256SUMS
 
 RESOLVE := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 \
 	--no-annotate --custom-compile-command 'make pins'

@@ -21,6 +21,7 @@ from benchmarks.harness import cleanup, machine, results
 from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.machine import SetupError
 from benchmarks.harness.workloads import Workload
+from tests.support.processes.releases import extract_commit, has_commit
 
 WORKLOADS = (
     Workload("put", 1),
@@ -35,20 +36,11 @@ _PACKAGES = ("dkv", "actors", "cli", "benchmarks", "tests/support")
 _WORKER_SCRIPT = Path(__file__).with_name("check_worker.py")
 
 
-def check_out(base: str, directory: Path, stack: ExitStack) -> Path:
-    """Check out `base` in a git worktree that is removed when `stack` closes."""
-
-    def git(*args: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(["git", *args], cwd=machine.ROOT, capture_output=True, text=True)
-
-    if git("rev-parse", "--verify", "--quiet", f"{base}^{{commit}}").returncode:
+def check_out(base: str, directory: Path) -> Path:
+    """Extract the commit `base` below `directory`, without changing the repository."""
+    if not has_commit(f"{base}^{{commit}}"):
         raise SetupError(f"BASE={base}: no such commit in this repository")
-    tree = directory / "base"
-    stack.callback(git, "worktree", "prune")
-    stack.callback(git, "worktree", "remove", "--force", str(tree))
-    result = git("worktree", "add", "--detach", str(tree), base)
-    if result.returncode:
-        raise SetupError(f"BASE={base} could not be checked out: {result.stderr.strip()}")
+    tree = extract_commit(base, directory / "base", paths=["."])
     missing = [name for name in _PACKAGES if not (tree / name).is_dir()]
     if missing:  # Without this check, Python would silently import the working tree's packages.
         raise SetupError(
@@ -161,7 +153,7 @@ def main() -> None:
     try:
         with ExitStack() as stack:
             directory = cleanup.create_scratch_directory(stack)
-            source = check_out(args.base, directory, stack)
+            source = check_out(args.base, directory)
             base = Worker(args.base, source, stack)
             current = Worker("the working tree", machine.ROOT, stack)
             comparison = Comparison(base, current, args.seconds)

@@ -35,6 +35,9 @@ dir=
 cluster=
 command=
 
+# The user's variables may name a real cluster, or its backups.
+for variable in $(env | sed -nE 's/^(DKV(CTL)?_[A-Z0-9_]*)=.*/\1/p'); do unset "$variable"; done
+
 cleanup() {
   for process in $command $cluster; do
     kill "$process" 2>/dev/null && wait "$process" || true
@@ -68,8 +71,8 @@ reserve_ports() {
 
 # Starts the cluster and waits until it is ready.
 start_cluster() {
-  HOME=$dir "$dkv" local --dir "$dir/cluster" --client-port "$port" --peer-port $((port + 8)) \
-    --etcd-port 0 >"$dir/log" 2>&1 &
+  XDG_CONFIG_HOME=$dir "$dkv" local --dir "$dir/cluster" --client-port "$port" \
+    --peer-port $((port + 8)) --etcd-port 0 >"$dir/log" 2>&1 &
   cluster=$!
   tries=0
   until grep -qs 'The cluster is ready' "$dir/log"; do
@@ -94,14 +97,15 @@ done
 [ $code = 0 ] || fail "the test cluster failed to start"
 pids=$(sed -n 's/^  n[1-3] .* pid \([0-9]*\)$/\1/p' "$dir/log")
 
+export XDG_CONFIG_HOME="$dir" # If CMD runs dkvctl, that must not find the user's contexts.
 export DKV_ENDPOINTS="127.0.0.1:$port,127.0.0.1:$((port + 1)),127.0.0.1:$((port + 2))"
 export DKV_TRUST="$dir/cluster/certs/trust"
 export DKV_CERTIFICATE="$dir/cluster/certs/admin.cert"
 export DKV_KEY="$dir/cluster/certs/admin.key"
 export DKV_BUNDLE="$dir/cluster/certs/admin.dkvkey"
 export DKV_WRITER_BUNDLE="$dir/app.dkvkey"
-# An empty HOME keeps dkvctl from finding endpoints to write into the bundle.
-HOME=$dir/nobody "${dkv}ctl" certs client app --dir "$dir/cluster/certs" \
+# Without a saved context, dkvctl finds no endpoints to write into the bundle.
+XDG_CONFIG_HOME=$dir/nobody "${dkv}ctl" certs client app --dir "$dir/cluster/certs" \
   --bundle "$DKV_WRITER_BUNDLE" >>"$dir/log" 2>&1 || fail "cannot create bundle $DKV_WRITER_BUNDLE"
 name=$1
 exec 3<&0 # Keep stdin: a background command would otherwise get /dev/null.

@@ -1,4 +1,4 @@
-"""Assigns tests to suites, and runs all tests without Linux capabilities.
+"""Assigns tests to suites, and runs them isolated from their user and without Linux capabilities.
 
 Each test belongs to one suite, which `pytest --suite NAME` selects:
 
@@ -16,13 +16,15 @@ import gc
 import os
 import signal
 from collections.abc import Iterator
+from contextlib import ExitStack, chdir
 from pathlib import Path
 
 import pytest
 
 from dkv._host.platforms import IS_WINDOWS
 from dkv._host.resources import request_open_files
-from tests.support.host.privileges import drop_capabilities
+from tests.support.host.isolation import isolated
+from tests.support.host.privileges import drop_capabilities, no_capabilities
 
 _SYSTEM = Path(__file__).parent / "system"
 _CONTAINER_PATHS = [_SYSTEM / "compose", _SYSTEM / "kubernetes", _SYSTEM / "systemd"]
@@ -56,7 +58,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-def pytest_configure() -> None:
+@pytest.hookimpl(trylast=True)  # pytest's own report should still get the user's colours.
+def pytest_configure(config: pytest.Config) -> None:
+    # A fixture would be too late for what test modules do when they are imported.
+    stack = ExitStack()
+    config.add_cleanup(stack.close)
+    stack.enter_context(isolated())
     gc.set_threshold(50_000)  # With the default, collections take a tenth of the tests' time.
 
 
@@ -121,6 +128,38 @@ def _suite_of(item: pytest.Item) -> str:
 @pytest.fixture(scope="session", autouse=True)
 def _without_capabilities() -> None:
     drop_capabilities()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _outside_checkout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Hide the user's `certs/`, `.local/` and `.env`, which commands find by relative paths."""
+    with chdir(tmp_path_factory.mktemp("cwd")):
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _without_pytest_options() -> None:
+    """Keep options such as --color from a pytest that a test starts. xdist has used them by now."""
+    os.environ.pop("PYTEST_ADDOPTS", None)
+
+
+@pytest.fixture
+def enforced_permissions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Make file modes bind the test's thread, even as root in another user's checkout."""
+    probe = tmp_path_factory.mktemp("permissions") / "unreadable"
+    probe.touch(0)
+    with no_capabilities():
+        if _is_readable(probe) or not _is_readable(Path(__file__)):
+            pytest.skip("this user cannot give up the right to read all files")
+        yield
+
+
+def _is_readable(path: Path) -> bool:
+    try:
+        path.read_bytes()
+    except PermissionError:
+        return False
+    return True
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from benchmarks.harness import machine
+from tests.support.host.isolation import isolated
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -31,8 +32,9 @@ def _exit_on_signal(signal_number: int, _frame: object) -> None:
 
 
 def run(main: Callable[[], None]) -> None:
-    """Run `main` so that Ctrl-C, SIGTERM and a closed terminal all unwind its context managers."""
+    """Run `main` in isolation. Ctrl-C, SIGTERM and a hangup all unwind its context managers."""
     for number in _STOP_SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:  # For example, under `nohup`.
             signal.signal(number, _exit_on_signal)
-    main()
+    with isolated():
+        main()

@@ -10,8 +10,10 @@ from tests.golden.behaviour import record_outputs
 from tests.golden.golden_files import extend_golden
 from tests.golden.json_fields import describe_json_fields
 from tests.golden.public_api import GENERATORS
+from tests.support.host.isolation import isolated
 
 
+@isolated()
 def main() -> None:
     record_outputs()
     for name, describe in GENERATORS.items():

@@ -252,9 +252,8 @@ def _build_environment(cluster: Cluster) -> dict[str, str]:
         **cluster.client_options(),
         "timeout": "20s",
     }
-    environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
     source = str(Path(__file__).parents[2])
-    environment |= {
+    environment = os.environ | {
         "XDG_CONFIG_HOME": str(cluster.directory),
         "PYTHONPATH": source,
         "VISUAL": "true",

@@ -19,8 +19,10 @@ from packaging.version import Version
 from dkv import __version__
 from tests.storage.golden import levels, log, peer_messages, sample_node, sample_repository
 from tests.support.compatibility.releases import CURRENT, RELEASES, is_released
+from tests.support.host.isolation import isolated
 
 
+@isolated()
 def main() -> None:
     if is_released(CURRENT):
         return

@@ -42,7 +42,7 @@ class Dashboard:
         )
         endpoints = [f"--endpoint={address}" for address in cluster.endpoints()]
         subcommand = ["dashboard", f"--listen=127.0.0.1:{self.port}", *options]
-        environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
+        environment = dict(os.environ)
         if secret:
             environment["DKVCTL_DASHBOARD_SECRET"] = secret
         self.output_path = cluster.directory / f"dashboard-{self.port}.out"

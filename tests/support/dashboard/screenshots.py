@@ -23,6 +23,7 @@ from playwright.sync_api import Browser, Page
 from dkv.client import RequestError
 from tests.support.dashboard.browser import launch_browser, log_in, new_page, show_view
 from tests.support.dashboard.process import Dashboard
+from tests.support.host.isolation import isolated
 from tests.support.processes.cluster import Cluster, issue
 
 
@@ -174,6 +175,7 @@ def capture(page: Page, view: View, path: Path) -> None:
     page.screenshot(path=path, clip=clip)
 
 
+@isolated()
 def main() -> None:
     parser = argparse.ArgumentParser(description="Take screenshots of the dashboard.")
     parser.add_argument(

@@ -85,6 +85,20 @@ def privileges() -> Iterator[None]:
         _set_capabilities(effective, permitted, inheritable)
 
 
+@contextmanager
+def no_capabilities() -> Iterator[None]:
+    """Suspend in this thread even the capability that `drop_capabilities` may have retained."""
+    if not _IS_LINUX:
+        yield
+        return
+    effective, permitted, inheritable = map(capabilities, ("CapEff", "CapPrm", "CapInh"))
+    _set_capabilities(0, permitted, inheritable)
+    try:
+        yield
+    finally:
+        _set_capabilities(effective, permitted, inheritable)
+
+
 @cache
 def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)

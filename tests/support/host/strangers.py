@@ -18,8 +18,7 @@ def shared_directory(path: Path, mode: int = 0o1777) -> Iterator[None]:
     """Create a directory that everyone can write to. The block runs with root's privileges."""
     path.mkdir()
     path.chmod(mode)
-    with privileges(), pytest.MonkeyPatch.context() as patch:
-        patch.delenv("SUDO_UID", raising=False)
+    with privileges():
         try:
             give_away(path)
         except OSError:

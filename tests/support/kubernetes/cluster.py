@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.external.external_commands import MissingPrerequisiteError, run
+from tests.support.host.isolation import USER_DIRECTORY, USER_ENVIRONMENT
 from tests.support.host.privileges import privileges
 
 _SCRIPT = ("sh", str(Path(__file__).resolve().with_name("cluster.sh")))
@@ -31,7 +32,8 @@ class Cluster:
         self._directory = directory
         self._command_prefix = [str(directory / "run")] if directory else []
         path = os.pathsep.join(filter(None, (os.environ.get("KUBE_BIN"), os.environ["PATH"])))
-        inherited = {k: v for k, v in os.environ.items() if not k.startswith("DKVCTL_")}
+        # The credentials of the user's cluster may come from a cloud's CLI, with its own settings.
+        inherited = os.environ if directory else USER_ENVIRONMENT
         self._environment = {**inherited, "PATH": path}
         if missing_tools := [
             name for name in ("kubectl", "helm") if not shutil.which(name, path=path)
@@ -42,9 +44,10 @@ class Cluster:
 
     def run(self, *command: str, **options: Any) -> str:
         """Run a local command with network access to the cluster, and return its output."""
+        options.setdefault("env", self._environment)
         # Tests run without root's capabilities. `privileges` restores them for this block.
         with privileges():
-            return run(*self._command_prefix, *command, env=self._environment, **options)
+            return run(*self._command_prefix, *command, **options)
 
     def start(self, *command: str) -> subprocess.Popen[str]:
         """Like `run`, but return the running process, with pipes for stdin and stdout."""
@@ -62,7 +65,7 @@ class Cluster:
         if self._directory:
             self.run(*_SCRIPT, "load", str(self._directory), image)
         else:
-            self.run(*shlex.split(os.environ["KUBE_LOAD"]), image)
+            self.run(*shlex.split(os.environ["KUBE_LOAD"]), image, cwd=USER_DIRECTORY)
 
     def provide_volumes(self) -> None:
         """Create enough free volumes for a test. External clusters provision them on demand."""
@@ -87,11 +90,11 @@ def select_cluster() -> Iterator[Cluster]:
             )
         yield Cluster(None)
     elif choice:
-        if not Path(choice, "run").exists():
+        if not (USER_DIRECTORY / choice / "run").exists():
             raise MissingPrerequisiteError(
                 f"no cluster runs in {choice}: sh {_SCRIPT[1]} up {choice}"
             )
-        yield Cluster(Path(choice).resolve())
+        yield Cluster((USER_DIRECTORY / choice).resolve())
     else:
         with temporary_cluster() as directory:
             yield Cluster(directory)

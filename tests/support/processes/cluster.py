@@ -260,7 +260,6 @@ class Cluster:
                 stdin=subprocess.DEVNULL,
                 stdout=log_file,
                 stderr=log_file,
-                env={k: v for k, v in os.environ.items() if not k.startswith("DKV_")},
             )
 
     def kill(self, name: str) -> None:

@@ -41,11 +41,7 @@ class Ctl:
         files = [f"--{name}={path}" for name, path in cluster.client_options(principal).items()]
         self._options = [f"--endpoint={','.join(cluster.endpoints())}", *files]
         self._directory = directory
-        self._environment = {
-            **os.environ,
-            "PYTHONPATH": os.getcwd(),
-            "XDG_CONFIG_HOME": str(directory),
-        }
+        self._environment = os.environ | {"XDG_CONFIG_HOME": str(directory)}
 
     def start(self, *args: str) -> subprocess.Popen[str]:
         """Start a command with piped output, without waiting for it."""

@@ -28,12 +28,7 @@ class Local:
 
     def __init__(self, directory: Path, *, etcd: bool = False) -> None:
         self.directory = directory
-        self.environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
-        self.environment |= {
-            "PYTHONPATH": os.getcwd(),
-            "XDG_CONFIG_HOME": str(directory / "config"),
-        }
-        self.environment |= _STRAY_VARIABLES
+        self.environment = os.environ | {"XDG_CONFIG_HOME": str(directory / "config")}
         # The three nodes use consecutive ports. As with the defaults (2379 and 2380), the peer
         # ports directly follow the first etcd port.
         ports = free_ports(9)
@@ -61,8 +56,9 @@ class Local:
     def launch(self, output: IO[bytes], *options: str) -> subprocess.Popen[bytes]:
         """Start a process that writes to `output`. The caller must stop it."""
         command = [sys.executable, "-m", "dkv_cli.node.main", "local", *self.ports, *options]
+        environment = _STRAY_VARIABLES | self.environment
         return subprocess.Popen(
-            command, stdout=output, stderr=output, cwd=self.directory, env=self.environment
+            command, stdout=output, stderr=output, cwd=self.directory, env=environment
         )
 
     def wait_for(self, text: str) -> None:

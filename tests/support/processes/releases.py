@@ -1,6 +1,7 @@
 """Runs nodes from another source tree next to current nodes, for compatibility tests."""
 
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support.processes.cluster import NODE_COMMAND, Cluster
@@ -35,10 +36,12 @@ def has_commit(commit: str) -> bool:
         return False
 
 
-def extract_commit(commit: str, directory: Path) -> Path:
-    """Extract the packages of a commit into a new directory, and return it."""
+def extract_commit(
+    commit: str, directory: Path, paths: Sequence[str] = ("dkv", "actors", "services", "cli")
+) -> Path:
+    """Extract these paths of a commit into a new directory, and return it."""
     directory.mkdir()
-    command = ["git", "-C", str(ROOT), "archive", commit, "dkv", "actors", "services", "cli"]
+    command = ["git", "-C", str(ROOT), "archive", commit, *paths]
     archive = subprocess.run(command, check=True, capture_output=True)
     subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
     return directory

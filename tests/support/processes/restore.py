@@ -1,6 +1,5 @@
 """Restoring the data directories of a test cluster from a backup."""
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -12,10 +11,9 @@ _RESTORE_FLAGS = ("--name", "--data-dir", "--initial-cluster=", "--certs")
 
 
 def run_dkv(*args: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run a `dkv` subcommand, ignoring any `DKV_` variables in the environment."""
+    """Run a `dkv` subcommand."""
     command = [sys.executable, "-m", "dkv_cli.node.main", *args]
-    env = {name: value for name, value in os.environ.items() if not name.startswith("DKV_")}
-    return subprocess.run(command, capture_output=True, text=True, env=env, check=False)
+    return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
 def restore_flags(cluster: Cluster, name: str) -> list[str]:

@@ -20,8 +20,7 @@ class Shell:
     def __init__(self, directory: Path, *options: str) -> None:
         self.directory = directory
         self.options = options
-        self.environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
-        self.environment["XDG_CONFIG_HOME"] = str(directory / "config")
+        self.environment = os.environ | {"XDG_CONFIG_HOME": str(directory / "config")}
 
     def start(
         self, program: str, *args: str, env: dict[str, str] | None = None, **popen_options: Any

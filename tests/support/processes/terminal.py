@@ -36,7 +36,7 @@ class Terminal(ExitStack):
         ]
         self.varying_text = ""
         self._directory = directory
-        self._environment = {k: v for k, v in environment.items() if not k.startswith("DKV")} | {
+        self._environment = environment | {
             "PATH": f"{Path(sys.executable).parent}:{environment['PATH']}",
             "DKVCTL_TIMEOUT": "60s",
         }

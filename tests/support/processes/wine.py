@@ -21,6 +21,8 @@ from xmlrpc.server import SimpleXMLRPCRequestHandler, SimpleXMLRPCServer
 
 import pytest
 
+from tests.support.host.isolation import isolated
+
 _URL_VARIABLE = "LINUX_HOST_URL"
 
 
@@ -71,9 +73,8 @@ class _Host:
         for key in Path(log_path).parent.glob("certs/*.key"):
             key.chmod(key.stat().st_mode & ~stat.S_IRWXG)
         command = [sys.executable, "-m", "dkv_cli.node.main", *flags]
-        environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV_")}
         with open(log_path, "ab") as log:
-            node = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
+            node = subprocess.Popen(command, stdout=log, stderr=log)
         self._nodes[node.pid] = node
         return node.pid
 
@@ -112,6 +113,7 @@ def _run_pytest(python: str, arguments: list[str], url: str) -> int:
     return process.returncode
 
 
+@isolated()
 def main(python: str, *arguments: str) -> int:
     host = _Host()
     server = SimpleXMLRPCServer(("127.0.0.1", 0), _Handler, logRequests=False, allow_none=True)

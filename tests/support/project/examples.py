@@ -61,12 +61,12 @@ class ExampleRunner(ExitStack):
         self.unused = set[str]()
         self.kv: Client = self.enter_context(nodes.client(timeout=30))
         self.kv.delete_prefix("")
-        environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")} | {
+        environment = {
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "DKVCTL_ENDPOINT": ",".join(nodes.endpoints()),
             **{f"DKVCTL_{k.upper()}": str(path) for k, path in nodes.client_options().items()},
         }
-        self.enter_context(mock.patch.dict(os.environ, environment, clear=True))
+        self.enter_context(mock.patch.dict(os.environ, environment))
 
     def extract(self, page: str) -> None:
         """Write each program that starts with a comment to the file which that comment names."""

@@ -1,7 +1,6 @@
 """How the clients of all three clouds handle a server that fails in scripted ways."""
 
 import json
-import os
 import socket
 import ssl
 import subprocess
@@ -41,9 +40,6 @@ each_cloud = pytest.mark.parametrize("scheme", ["s3", "gs", "az"])
 
 def use_endpoint(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
     """Direct all requests, including those for credentials, to a local port."""
-    for name in list(os.environ):
-        if name.startswith(("AWS_", "GOOGLE_", "AZURE_")):
-            monkeypatch.delenv(name)
     for name in ("AWS_ENDPOINT_URL", "AWS_METADATA_ENDPOINT", "GOOGLE_BASE_URL", "AZURE_ENDPOINT"):
         monkeypatch.setenv(name, f"http://127.0.0.1:{port}")
     account = {"private_key": "", "private_key_id": "", "client_email": "", "disable_oauth": True}

@@ -18,6 +18,7 @@ from bindings.conformance.credentials import TestCredentials
 from bindings.conformance.driver import ConformanceError
 from bindings.conformance.fake_node import FakeReply, ReceivedOp
 from bindings.conformance.harness import Harness
+from tests.support.host.isolation import isolated
 
 _CALL_TIMEOUT_MS = 1_000
 _LONG_MS = 60_000
@@ -52,6 +53,7 @@ def check_cleanup(harness: Harness, call: str) -> None:
     expect(not harness.store.leases, "the revocation overtook the grant, so the lease remains")
 
 
+@isolated()
 def main(command: list[str]) -> int:
     all_passed = True
     with tempfile.TemporaryDirectory() as directory:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dkv_services.certs.writing import create_file
+from tests.support.host.isolation import isolated
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.system.bindings.contention_check import ContenderLog, Put, find_violations
@@ -52,10 +53,9 @@ class Contender:
     def __init__(self, name: str, command: Sequence[str], bundle: Path, stack: ExitStack) -> None:
         self.name = name
         self.output_path = bundle.with_name(f"{name}.out")
-        env = {k: v for k, v in os.environ.items() if not k.startswith("DKV_")}
         with self.output_path.open("wb") as output:
             process = subprocess.Popen(
-                command, stdout=output, cwd=ROOT, env={**env, "DKV_BUNDLE": str(bundle)}
+                command, stdout=output, cwd=ROOT, env=os.environ | {"DKV_BUNDLE": str(bundle)}
             )
         self.process = stack.enter_context(process)
         stack.callback(process.kill)
@@ -127,6 +127,7 @@ def contend(directory: Path, programs: Mapping[str, Sequence[str]], kills: int) 
         )
 
 
+@isolated()
 def main(names: list[str]) -> int:
     programs = {name: PROGRAMS[name] for name in ("python", *names)}
     with tempfile.TemporaryDirectory(prefix="dkv-contention-") as directory:

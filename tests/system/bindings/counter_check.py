@@ -20,6 +20,7 @@ from bindings.conformance.case import NO_REPLY
 from bindings.conformance.credentials import TestCredentials
 from bindings.conformance.fake_node import FakeReply, ReceivedOp
 from bindings.conformance.harness import Harness
+from tests.support.host.isolation import isolated
 
 _THIRD_VALUE = b"3"
 _EXIT_TIMEOUT_S = 60
@@ -120,6 +121,7 @@ def run_case(case: Case, command: list[str], credentials: TestCredentials) -> st
     return "" if (code == 0) == case.should_succeed else f"exited with code {code}: {output}"
 
 
+@isolated()
 def main(command: list[str]) -> int:
     all_passed = True
     with tempfile.TemporaryDirectory() as directory:

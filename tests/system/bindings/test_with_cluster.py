@@ -7,6 +7,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -65,3 +66,15 @@ def test_a_command_does_not_outlive_its_cluster() -> None:
     _stdout, stderr = run.communicate(timeout=2 * WAIT_TIMEOUT_S)
     assert "the test cluster exited while sh was still running" in stderr
     assert run.returncode == 1
+
+
+def test_users_settings_are_neither_used_nor_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setenv("DKVCTL_ENDPOINT", "production.invalid:3000")
+    monkeypatch.setenv("DKV_BACKUP_URL", str(tmp_path / "production"))
+    script = '! env | grep production && "$0" -m dkv_cli.ctl.main put k v >/dev/null && ls -A "$1"'
+    run = _start_script("sh", "-c", script, sys.executable, str(tmp_path))
+    assert run.communicate(timeout=2 * WAIT_TIMEOUT_S) == ("", "")
+    assert run.returncode == 0

@@ -7,11 +7,13 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from tests.support.host.isolation import isolated
 from tests.support.processes.namespaces import sandbox_skip_reason
 from tests.system.chaos.faults import FAULT_KINDS
 from tests.system.chaos.launcher import generate_seed, launch_run
 
 
+@isolated()
 def main() -> int:
     parser = argparse.ArgumentParser(prog="tests.system.chaos", description=__doc__)
     parser.add_argument("--runs", type=int, default=len(FAULT_KINDS))

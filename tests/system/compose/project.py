@@ -70,16 +70,12 @@ class Project:
         names = {"COMPOSE_PROJECT_NAME": name, "DKV_IMAGE": name}
         bases = {"DKV_BASE_IMAGE": base, "BASE_IMAGE": base}
         others = {"DKV_DASHBOARD_PORT": str(DASHBOARD_PORT), "DKV_CHAOS_SECONDS": "20"}
-        # Never use the developer's own overlays, or write to their backups.
-        inherited = {k: v for k, v in os.environ.items() if not k.startswith(("DKV", "COMPOSE_"))}
-        self._environment = inherited | names | bases | ports | others
+        self._environment = os.environ | names | bases | ports | others
         self.configure(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
         self._source = tempfile.TemporaryDirectory(prefix="dkv-compose-")
         self._directory = Path(self._source.name, "compose")
         self._bundle = Path(self._source.name, "admin.dkvkey")
         copy_source(Path(self._source.name))
-        self.edit_settings("DKV_BACKUP_URL=")
-        self.use_overlays()
 
     # -- the guide -------------------------------------------------------------------------------
     def edit_settings(self, lines: str) -> None:

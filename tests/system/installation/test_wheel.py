@@ -34,8 +34,7 @@ def _run(directory: Path, *command: str | Path, check: bool = True) -> str:
 
 
 def _environment(directory: Path) -> dict[str, str]:
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("DKV")}
-    return environment | {
+    return os.environ | {
         "PYTHONPATH": str(directory),
         "XDG_CONFIG_HOME": str(directory / "config"),
     }
@@ -54,8 +53,9 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
         shutil.copytree(_ROOT / name, source / name)
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(_ROOT / name, source)
-    pip = (sys.executable, "-m", "pip")
-    _run(directory, sys.executable, "-m", "build", "--outdir", directory, source)
+    installer = ("env", "-u", "XDG_CONFIG_HOME", sys.executable)  # pip needs its own settings.
+    pip = (*installer, "-m", "pip")
+    _run(directory, *installer, "-m", "build", "--outdir", directory, source)
     _run(directory, sys.executable, "-m", "venv", "--without-pip", "env")
     _run(directory, *pip, "--python", "env/bin/python", "install", *directory.glob("*.whl"))
     for name in ("actors", "services", "cli"):

@@ -1,6 +1,7 @@
 """Installs and operates dkv in a namespace that enforces the `restricted` Pod Security profile."""
 
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -74,8 +75,8 @@ class Namespace:
         return self.cluster.run("helm", "--namespace", self.name, *args, _TIMEOUT)
 
     def ctl_outside(self, *args: str) -> str:
-        """Run dkvctl on this machine."""
-        return self.cluster.run(_DKVCTL, *args, cwd=self.directory)
+        """Run dkvctl on this machine, without the user's variables that kubectl may need."""
+        return self.cluster.run(_DKVCTL, *args, cwd=self.directory, env=os.environ)
 
     def ctl(self, *args: str) -> str:
         """Run dkvctl in the admin's pod."""

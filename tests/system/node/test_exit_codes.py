@@ -161,7 +161,7 @@ def test_options_can_come_from_the_environment_and_dotenv(
         text=True,
         check=False,
         cwd=tmp_path,
-        env=os.environ | {"PYTHONPATH": os.getcwd(), "DKV_INITIAL_CLUSTER": "n1=also broken"},
+        env=os.environ | {"DKV_INITIAL_CLUSTER": "n1=also broken"},
     )
     assert result.returncode == ExitCode.MISCONFIGURED
     # The environment takes precedence over .env.
@@ -175,8 +175,6 @@ def test_dkv_without_options_shows_three_ways_to_start(tmp_path: Path) -> None:
         text=True,
         check=False,
         cwd=tmp_path,
-        env={k: v for k, v in os.environ.items() if not k.startswith("DKV_")}
-        | {"PYTHONPATH": os.getcwd()},
     )
     assert result.returncode == 0
     assert all(hint in result.stdout for hint in ("--insecure", "dkv local", "make compose-up"))

@@ -91,6 +91,5 @@ with MemoryCluster() as cluster:
 
 
 def test_contexts_are_saved_in_appdata(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
     monkeypatch.setenv("APPDATA", str(tmp_path))
     assert config_directory() == tmp_path / "dkv"

@@ -2,7 +2,6 @@
 
 import base64
 import inspect
-import os
 import re
 import traceback
 from collections.abc import Iterator
@@ -53,8 +52,6 @@ class Secret(NamedTuple):
 
 @pytest.fixture(autouse=True)
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [name for name in os.environ if name.startswith(("DKV_", "DKVCTL_"))]:
-        monkeypatch.delenv(name)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
 

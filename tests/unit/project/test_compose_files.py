@@ -4,7 +4,6 @@ No container is started. Tests that need a missing tool are skipped.
 """
 
 import json
-import os
 import re
 import subprocess
 from itertools import pairwise
@@ -28,8 +27,18 @@ OVERLAYS = ("five", "chaos", "monitoring", "etcd", "patroni")
 
 
 def _read_env_file() -> dict[str, str]:
-    lines = (COMPOSE_DIRECTORY / ".env").read_text().splitlines()
-    return dict(line.split("=", 1) for line in lines if line and not line.startswith("#"))
+    return _parse_settings((COMPOSE_DIRECTORY / ".env").read_text())
+
+
+def _read_shipped_settings() -> dict[str, str]:
+    """Prefer the values in git's index, because the guide tells users to edit the file."""
+    command = "git show :./.env"
+    result = subprocess.run(command, shell=True, cwd=COMPOSE_DIRECTORY, capture_output=True)
+    return _read_env_file() | _parse_settings(result.stdout.decode())
+
+
+def _parse_settings(text: str) -> dict[str, str]:
+    return dict(re.findall(r"^(\w+)=(.*)", text, re.MULTILINE))
 
 
 def _option_defaults() -> dict[str, Any]:
@@ -51,7 +60,7 @@ def test_env_file_settings_have_comments() -> None:
 
 
 def test_node_settings_are_dkv_options_with_the_same_defaults() -> None:
-    settings = _read_env_file()
+    settings = _read_shipped_settings()
     options = _option_defaults()
     for file in ("node.yaml", "compose.yaml", "etcd.yaml"):
         text = (COMPOSE_DIRECTORY / file).read_text()
@@ -63,7 +72,7 @@ def test_node_settings_are_dkv_options_with_the_same_defaults() -> None:
                 continue  # This configures another service, not a node.
             assert name in options, f"{file}: {name} is not an option of dkv"
             if reference and name != "DKV_INITIAL_CLUSTER_TOKEN":
-                assert settings[reference[1]] == str(options[name]), name
+                assert settings[reference[1]] == str(options[name]), f"edit and `git add` {name}"
 
 
 def test_size_limits_reach_the_nodes() -> None:
@@ -115,10 +124,7 @@ def services() -> dict[str, Any]:
     files = [arg for name in ("compose", *OVERLAYS) for arg in ("-f", f"{name}.yaml")]
     profiles = [f"--profile={name}" for name in ("tools", "chaos", "restore")]
     command = [*compose, *files, *profiles, "config"]
-    environment = {k: v for k, v in os.environ.items() if not k.startswith(("DKV", "COMPOSE"))}
-    result = subprocess.run(
-        command, cwd=COMPOSE_DIRECTORY, env=environment, capture_output=True, text=True
-    )
+    result = subprocess.run(command, cwd=COMPOSE_DIRECTORY, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     yaml = pytest.importorskip("yaml", reason="PyYAML is not installed")
     definitions: dict[str, Any] = yaml.safe_load(result.stdout)["services"]

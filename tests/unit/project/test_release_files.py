@@ -1,6 +1,5 @@
 """The release files agree on the version, the supported Python versions and the pins."""
 
-import os
 import re
 import subprocess
 import tomllib
@@ -47,9 +46,7 @@ def test_ci_runs_every_supported_python() -> None:
 
 
 def test_every_nightly_part_is_scheduled_and_documented() -> None:
-    # The variables of the `make` that runs this test would add to the output.
-    environment = {"PATH": os.environ["PATH"]}
-    output = subprocess.check_output(["make", "nightly-parts"], cwd=ROOT, env=environment)
+    output = subprocess.check_output(["make", "nightly-parts"], cwd=ROOT)
     parts = sorted(target.removesuffix("-test") for target in output.decode().split())
     assert sorted(_find(r"- part: (\S+)", ".github/workflows/nightly.yml")) == parts
     assert sorted(_find(r"^\| `make (\S+)-test`", "CONTRIBUTING.md")) == parts

@@ -18,7 +18,6 @@ from dkv.client._config.bundle import MAX_BUNDLE_BYTES, load_bundle
 from dkv.client._config.caller_identity import load_caller_identity
 from dkv.client._config.contexts import Context
 from dkv.client._config.credentials import CredentialFiles
-from dkv.client._config.target import VARIABLES
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.exit_codes import Exit
 from dkv_services.admin.contexts import save_context, use_context
@@ -30,9 +29,6 @@ BUNDLE = Path("web.dkvkey")
 
 @pytest.fixture
 def certs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CertsCli:
-    # Clear the environment variables that configure a client.
-    for name in VARIABLES.values():
-        monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     certs = CertsCli(tmp_path / "certs")

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from dkv.client import AsyncClient, Client, Misconfigured
 from dkv.client._config.contexts import Context
-from dkv.client._config.target import VARIABLES, TargetOptions, find_target
+from dkv.client._config.target import TargetOptions, find_target
 from dkv_cli.ctl.main import cli
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_services.admin.bundles import write_bundle
@@ -25,8 +25,6 @@ from tests.support.processes.cluster import make_certificates
 @pytest.fixture(autouse=True)
 def config_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Give each cluster a context, a `full` bundle with endpoints, and a `bare` bundle without."""
-    for name in VARIABLES.values():
-        monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     for name in "ab":

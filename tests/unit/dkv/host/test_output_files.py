@@ -229,6 +229,7 @@ def test_error_of_another_file_is_not_attributed_to_this_one(tmp_path: Path) -> 
 
 
 @pytest.mark.posix("needs file modes")
+@pytest.mark.usefixtures("enforced_permissions")
 def test_error_for_irreplaceable_file_suggests_redirection() -> None:
     """This happens if the directory belongs to another user, or the file is a bind mount."""
     with TemporaryDirectory() as directory:
@@ -237,8 +238,6 @@ def test_error_for_irreplaceable_file_suggests_redirection() -> None:
         path.chmod(0o666)
         os.chmod(directory, 0o555)
         try:
-            if os.access(directory, os.W_OK, effective_ids=True):
-                pytest.skip("root can write to a read-only directory")
             with pytest.raises(FileError, match="redirect standard output instead"):
                 _write(path, b"new", replace=True)
         finally:

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from dkv.client._config.contexts import Context, context_path, current_name, find_context
-from dkv.client._config.target import VARIABLES
 from dkv_services.admin.contexts import save_context, use_context
 from dkv_services.local.console import format_dkvctl
 from dkv_services.local.context import LocalContext
@@ -18,8 +17,6 @@ SECOND = Context("local", ("127.0.0.1:3000",), "/b/admin.cert", "/b/admin.key", 
 
 @pytest.fixture(autouse=True)
 def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    for name in VARIABLES.values():
-        monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     return tmp_path / "dkv"

@@ -69,6 +69,7 @@ def test_sqlite_error_is_judged_by_its_code(tmp_path: Path, code: int, exit_code
     assert fail_to_open(tmp_path / "log.db", DiskError("full", code)).exit_code is exit_code
 
 
+@pytest.mark.usefixtures("enforced_permissions")
 def test_unwritable_state_is_not_skipped_as_corrupt(tmp_path: Path) -> None:
     for name in ("state.db", "state.5.db"):
         SqliteStateStore(tmp_path / name, 7).close()
@@ -78,6 +79,7 @@ def test_unwritable_state_is_not_skipped_as_corrupt(tmp_path: Path) -> None:
     assert_environment_fault(caught.value)
 
 
+@pytest.mark.usefixtures("enforced_permissions")
 def test_unreadable_log_does_not_complete_a_restore(tmp_path: Path) -> None:
     restore_marker.create(tmp_path)
     SqliteLogStore(tmp_path / "log.db").close()
@@ -88,6 +90,7 @@ def test_unreadable_log_does_not_complete_a_restore(tmp_path: Path) -> None:
     assert (tmp_path / "unfinished").exists()
 
 
+@pytest.mark.usefixtures("enforced_permissions")
 def test_unreadable_survivor_stops_a_recovery(tmp_path: Path) -> None:
     (tmp_path / "log.db").touch(0)
     with pytest.raises(FatalError) as caught:
