@@ -194,7 +194,6 @@ def test_failed_probe_reports_reason() -> None:
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_parent_still_resolves_after_a_fork() -> None:
     """The lookup must run on another thread, because the lock that a fork takes is reentrant."""
     pid = os.fork()
