@@ -94,6 +94,20 @@ def name_prefix(name: Key) -> bytes:
     return encoded + b"/"
 
 
+def check_count(name: str, count: int) -> None:
+    """Raise `Invalid` unless an argument is a positive integer."""
+    if isinstance(count, bool) or not isinstance(count, int) or count < 1:
+        raise Invalid(Code.BAD_REQUEST, f"`{name}` is {count!r}; pass a positive integer")
+
+
+def check_seconds(name: str, seconds: float) -> None:
+    """Raise `Invalid` unless an argument is a non-negative number."""
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds >= 0:
+        raise Invalid(
+            Code.BAD_REQUEST, f"`{name}` is {seconds!r}; pass a non-negative number of seconds"
+        )
+
+
 def describe_error(error: BaseException) -> str:
     """Format an error and its stack. Omit the message of others' errors: it may quote a value."""
     message = f": {error}" if isinstance(error, DkvError) else ""

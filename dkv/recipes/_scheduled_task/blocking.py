@@ -7,7 +7,7 @@ from dkv.client import Client
 from dkv.lowlevel import BackgroundRunner
 from dkv.recipes._base import Key
 from dkv.recipes._blocking import get_background
-from dkv.recipes._leader_task import BaseLeadership, FunctionRecipe
+from dkv.recipes._function_recipe import BaseLeadership, FunctionRecipe
 from dkv.recipes._scheduled_task.task import AsyncScheduledRun, AsyncScheduledTask
 
 

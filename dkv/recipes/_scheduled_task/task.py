@@ -27,17 +27,18 @@ from dkv.recipes._base import (
     RETRY_DELAY_S,
     Key,
     RetryPause,
+    check_count,
+    check_seconds,
     invoke,
     logger,
     name_prefix,
     to_text,
 )
-from dkv.recipes._leader_task import AsyncFunctionRecipe, BaseLeadership
+from dkv.recipes._function_recipe import AsyncFunctionRecipe, BaseLeadership
 from dkv.recipes._permit import wait_for_change
 from dkv.recipes._scheduled_task.planner import Planner
 from dkv.recipes._scheduled_task.record import Attempt, Record, RecordStore, StoredRecord
 from dkv.recipes._scheduled_task.schedule import parse_schedule
-from dkv.recipes._work_queue.retry_policy import check_count, check_seconds
 
 # A recorded due time only rises, so one that is far ahead would stop all replicas until then.
 _MAX_CLOCK_LEAD = timedelta(seconds=60)

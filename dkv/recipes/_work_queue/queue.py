@@ -13,17 +13,20 @@ from functools import partial
 from typing import TypeVar, overload
 
 from dkv.client import AsyncClient, Compacted, Do, Unavailable
-from dkv.recipes._base import TRANSIENT_ERRORS, Key, RetryPause, require_async_client, to_bytes
+from dkv.recipes._base import (
+    TRANSIENT_ERRORS,
+    Key,
+    RetryPause,
+    check_count,
+    check_seconds,
+    require_async_client,
+    to_bytes,
+)
 from dkv.recipes._work_queue.claim import Claim, release_all
 from dkv.recipes._work_queue.claimer import Claimer, FreeSlots
 from dkv.recipes._work_queue.job import AsyncJob
 from dkv.recipes._work_queue.keys import QueueKeys
-from dkv.recipes._work_queue.retry_policy import (
-    RetryPolicy,
-    check_count,
-    check_delay,
-    check_seconds,
-)
+from dkv.recipes._work_queue.retry_policy import RetryPolicy, check_delay
 from dkv.recipes._work_queue.worker import AsyncWorker, JobSource
 
 _QueueT = TypeVar("_QueueT")

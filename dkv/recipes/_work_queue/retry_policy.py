@@ -2,7 +2,8 @@
 
 from typing import NamedTuple
 
-from dkv.client import AsyncClient, Code, Invalid
+from dkv.client import AsyncClient, Invalid
+from dkv.recipes._base import check_seconds
 from dkv.recipes._work_queue.keys import QueueKeys
 
 _MAX_DOUBLINGS = 64  # Keeps the delay within the range of a float.
@@ -24,20 +25,6 @@ class RetryPolicy(NamedTuple):
         """Return the seconds that a job waits after this many failures."""
         doubled = self.retry_delay * 2.0 ** min(failures - 1, _MAX_DOUBLINGS)
         return max(min(doubled, self.max_retry_delay), self.retry_delay)
-
-
-def check_count(name: str, count: int) -> None:
-    """Raise `Invalid` unless an argument is a positive integer."""
-    if isinstance(count, bool) or not isinstance(count, int) or count < 1:
-        raise Invalid(Code.BAD_REQUEST, f"`{name}` is {count!r}; pass a positive integer")
-
-
-def check_seconds(name: str, seconds: float) -> None:
-    """Raise `Invalid` unless an argument is a non-negative number."""
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds >= 0:
-        raise Invalid(
-            Code.BAD_REQUEST, f"`{name}` is {seconds!r}; pass a non-negative number of seconds"
-        )
 
 
 def check_delay(kv: AsyncClient, name: str, seconds: float) -> None:

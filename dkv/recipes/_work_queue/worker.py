@@ -17,11 +17,17 @@ from weakref import WeakValueDictionary
 
 from dkv import lowlevel
 from dkv.client import AsyncClient, Code, Denied, DkvError, Rejected
-from dkv.recipes._base import AsyncBackgroundRecipe, RetryPause, invoke, logger
+from dkv.recipes._base import (
+    AsyncBackgroundRecipe,
+    RetryPause,
+    check_count,
+    check_seconds,
+    invoke,
+    logger,
+)
 from dkv.recipes._work_queue.claim import Claim, release_all
 from dkv.recipes._work_queue.claimer import FreeSlots
 from dkv.recipes._work_queue.job import AsyncJob
-from dkv.recipes._work_queue.retry_policy import check_count, check_seconds
 
 _ISOLATION_TIMEOUT_S = 60.0
 _MAX_ISOLATION_DOUBLINGS = 10
