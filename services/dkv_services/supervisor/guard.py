@@ -75,12 +75,15 @@ class Guard:
         self._deadline = deadline
         self._command_pid = 0  # 0 while the command is not running.
         self._exit_code = 0
+        # Each signal to forward, and whether the whole group has received it.
+        self._pending_signals: list[tuple[int, bool]] = []
         self._linger_deadline = math.inf
         self._dkvctl_pgid = os.getpgrp()
         self._watchdog = ParentWatchdog()
         self._tree = ProcessTree()
         wakeup_read_fd, wakeup_write_fd = os.pipe()
         os.set_blocking(wakeup_write_fd, False)
+        os.set_blocking(control_fd, False)
         self._poll = select.poll()
         for fd in (control_fd, wakeup_read_fd):
             self._poll.register(fd, select.POLLIN)
@@ -89,7 +92,8 @@ class Guard:
 
     def run(self, command: list[str]) -> CommandOutcome:
         """Run the command. If there is a deadline, return only when all its processes are gone."""
-        if lease_clock() >= self._deadline:
+        self._read_control()
+        if self._must_terminate():
             return CommandOutcome(exit_code=0, timed_out=True)
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU})
         try:
@@ -100,19 +104,30 @@ class Guard:
         self._command_pid = process.pid
         os.setsid()
         while self._reap():
-            terminate_at = min(self._deadline, self._linger_deadline)
-            if lease_clock() >= terminate_at:
+            self._forward_signals()
+            if self._must_terminate():
                 # Without a deadline, leftover processes may keep running. After Ctrl-C they must
                 # not, so dkvctl then sets a deadline. But Ctrl-C also reaches the command, which
                 # may exit first. Deciding only after `_LINGER_S` gives dkvctl time to react.
                 if self._deadline == math.inf:
                     break
                 timed_out = bool(self._command_pid)
-                self._terminate_all(kill_at=terminate_at + self._grace_s)
+                self._terminate_all(kill_at=self._terminate_at + self._grace_s)
                 return CommandOutcome(self._exit_code, timed_out, killed_processes=True)
             self._tree.track()
-            self._wait(terminate_at)
+            self._wait(self._terminate_at)
         return CommandOutcome(self._exit_code)
+
+    @property
+    def _terminate_at(self) -> float:
+        return min(self._deadline, self._linger_deadline)
+
+    def _must_terminate(self) -> bool:
+        # If this process was slow to start or to run, later deadlines are waiting in the pipe.
+        while lease_clock() >= self._terminate_at:
+            if not self._read_control():
+                return True
+        return False
 
     def _terminate_all(self, kill_at: float) -> None:
         self._signal_all(signal.SIGTERM)
@@ -153,15 +168,31 @@ class Guard:
         """Wait up to one poll interval for a child to exit, and handle control messages."""
         timeout_s = min(max(until - lease_clock(), 0), POLL_INTERVAL_S)
         for fd, _event in self._poll.poll(1_000 * timeout_s):
-            data = os.read(fd, 1_024 * CONTROL_FORMAT.size)
-            if not data:  # End of file means that dkvctl was killed.
-                self._poll.unregister(fd)
-                self._deadline = min(self._deadline, lease_clock())
-            elif fd == self._control_fd:
+            if fd == self._control_fd:
+                self._read_control()
+            else:
+                os.read(fd, 1_024)
+        self._forward_signals()
+
+    def _read_control(self) -> bool:
+        """Read all control messages that have arrived, and return whether there were any."""
+        has_read = False
+        with suppress(BlockingIOError):
+            while data := os.read(self._control_fd, 1_024 * CONTROL_FORMAT.size):
+                has_read = True
                 for deadline, signum, sent_to_group in CONTROL_FORMAT.iter_unpack(data):
                     self._deadline = deadline
-                    if signum and self._command_pid:
-                        self._forward_signal(signum, sent_to_group)
+                    if signum:
+                        self._pending_signals.append((signum, sent_to_group))
+            # End of file means that dkvctl was killed.
+            self._deadline = min(self._deadline, lease_clock())
+            with suppress(KeyError):
+                self._poll.unregister(self._control_fd)
+        return has_read
+
+    def _forward_signals(self) -> None:
+        while self._pending_signals and self._command_pid:
+            self._forward_signal(*self._pending_signals.pop(0))
 
     def _forward_signal(self, signum: int, sent_to_group: bool) -> None:
         self._tree.track(force=True)  # The signal may kill the command and orphan its children.
