@@ -44,6 +44,7 @@ class ScheduledTask(FunctionRecipe[AsyncScheduledTask]):
         function: Called with a `ScheduledRun`, on a separate thread. If it raises, the exception is
             logged, and the attempt has failed.
         cron: A cron expression with five fields, or with six if it begins with the seconds.
+            Names such as "@daily" work too.
         every: Instead of `cron`, run at each multiple of this many seconds since the Unix epoch.
         timezone: The time zone of `cron`, such as "Europe/Berlin".
         ttl: Seconds after which the others notice that a replica has died in mid-run. If dkv is

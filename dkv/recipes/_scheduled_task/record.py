@@ -11,6 +11,10 @@ from dkv._errors import before_write
 from dkv.client import AsyncClient, Code, Compare, Do, If, Invalid
 from dkv.recipes._base import to_text
 
+# The names of a task's locks, below `NAME/`.
+RUN_LOCK = b".running"
+START_LOCK = b".starting"
+
 _Time = Annotated[datetime, Meta(tz=True)]
 # An attempt is "released" if its replica has given the claim back without calling the function.
 RunOutcome = Literal["running", "succeeded", "failed", "interrupted", "released"]
@@ -61,7 +65,7 @@ class Record(Struct, frozen=True, omit_defaults=True):
     Attributes:
         schedule: The schedule of the replica that has last started, or claimed a run.
         since: Runs of that schedule up to this time are not made up.
-        next_due: The next run of that schedule. It only informs people.
+        next_due: The next run of that schedule. Only monitoring reads it.
         last_run: The latest attempt. Its due time never decreases.
         skipped: The latest span of skipped runs.
     """
@@ -80,6 +84,14 @@ class Record(Struct, frozen=True, omit_defaults=True):
             self.last_run.due if self.last_run else self.since,
             self.skipped.last if self.skipped else self.since,
         )
+
+
+def parse_record(value: bytes) -> Record | None:
+    """Decode a key's value, or return None if it is not a record."""
+    try:
+        return msgspec.json.decode(value, type=Record)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None  # The message may quote the value, which may be another program's secret.
 
 
 class StoredRecord(NamedTuple):
@@ -104,15 +116,12 @@ class RecordStore:
         (item,) = outcome.results
         if item is None:
             return StoredRecord(None, 0, outcome.store_revision)
-        try:
-            record = msgspec.json.decode(item.value, type=Record)
-        except (msgspec.DecodeError, UnicodeError, RecursionError):
-            # The parser's message may quote the value, which may be another program's secret.
+        if (record := parse_record(item.value)) is None:
             raise Invalid(
                 Code.BAD_REQUEST,
                 f"key {to_text(self._key)!r} is damaged, or is not the record of a scheduled task; "
                 "put back a value from `dkvctl history`, delete the key, or choose another name",
-            ) from None
+            )
         return StoredRecord(record, item.mod_revision, outcome.store_revision)
 
     async def write(self, record: Record, stored: StoredRecord, *conditions: Compare) -> bool:

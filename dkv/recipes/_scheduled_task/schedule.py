@@ -13,6 +13,16 @@ _EPOCH = datetime.fromtimestamp(0, UTC)
 _MIN_INTERVAL_S = 0.001
 _MAX_INTERVAL_S = 1e9
 _FIELDS_WITH_SECONDS = 6
+# From crontab(5). The record gets the fields, so both spellings are the same schedule.
+_NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
 
 
 class TaskSchedule(ABC):
@@ -64,7 +74,12 @@ class CronSchedule(TaskSchedule):
     def __init__(self, expression: str, timezone: str) -> None:
         if not isinstance(expression, str):
             raise _invalid(f"`cron` is {expression!r}; pass a string such as '0 2 * * *'")
-        fields = expression.split()
+        fields = _NICKNAMES.get(expression.strip(), expression).split()
+        if fields and fields[0].startswith("@"):
+            raise _invalid(
+                f"cron expression {expression!r} is not supported; give five fields, or one of "
+                + ", ".join(_NICKNAMES)
+            )
         self._expression = " ".join(fields)
         self.zone = _load_zone(timezone)
         self.description = f"{self._expression} ({timezone})"

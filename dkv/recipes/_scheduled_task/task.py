@@ -7,6 +7,7 @@ cannot interrupt it between a claim and its outcome.
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -19,6 +20,7 @@ from dkv.client import (
     AsyncLeaderPermit,
     Code,
     Invalid,
+    Item,
     RequestError,
     Uncertain,
 )
@@ -37,13 +39,23 @@ from dkv.recipes._base import (
 from dkv.recipes._function_recipe import AsyncFunctionRecipe, BaseLeadership
 from dkv.recipes._permit import wait_for_change
 from dkv.recipes._scheduled_task.planner import Planner
-from dkv.recipes._scheduled_task.record import Attempt, Record, RecordStore, StoredRecord
+from dkv.recipes._scheduled_task.record import (
+    RUN_LOCK,
+    START_LOCK,
+    Attempt,
+    Record,
+    RecordStore,
+    StoredRecord,
+)
 from dkv.recipes._scheduled_task.schedule import parse_schedule
 
 # A recorded due time only rises, so one that is far ahead would stop all replicas until then.
 _MAX_CLOCK_LEAD = timedelta(seconds=60)
 # A full store still admits a lock, so each try adds to its history before the claim is rejected.
 _QUOTA_DELAY_S = 5.0
+_WARNING_INTERVAL_S = 60.0
+# No replica follows a schedule whose run is this late. Twice this is well below `--max-overdue`.
+_ABANDONED_AFTER = timedelta(seconds=60)
 
 # The work of a turn. It gets the permit, and a time that is safe to record.
 _Turn = Callable[[AsyncLeaderPermit, datetime], Awaitable[None]]
@@ -124,6 +136,11 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         self._checked_at = self._now()
         # This replica's place in its own schedule, or None until it has stored that schedule.
         self._handled_until: datetime | None = None
+        # The latest due time that this replica has seen another one handle on another schedule.
+        self._rival_due: datetime | None = None
+        # When each warning may next be logged, on the monotonic clock.
+        self._next_rival_warning_s = 0.0
+        self._next_overdue_warning_s = 0.0
 
     def _now(self) -> datetime:
         return datetime.fromtimestamp(lowlevel.wall_time(self._kv), UTC)
@@ -161,16 +178,34 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
             self._handled_until = record.handled_until
         if record is None or self._handled_until is None:
             # This has a lock of its own, so that a start does not wait for a long run.
-            await self._compete(b".starting", stored, partial(self._store_schedule, stored))
+            await self._compete(START_LOCK, stored, partial(self._store_schedule, stored))
             return
         self._set_ready()
+        self._warn_of_rival_schedule(record)
         record = self._planner.adopt(record, since=self._handled_until)
         self._checked_at = now
         if now < (wake_time := self._planner.wake_time(record, now)):
             self._pause.record_success()
-            await lowlevel.sleep_until(self._kv, wake_time.timestamp())
+            async with self._child_task(self._replace_abandoned_schedule(self._handled_until)):
+                await lowlevel.sleep_until(self._kv, wake_time.timestamp())
         else:
-            await self._compete(b".running", stored, partial(self._advance, stored, record))
+            await self._compete(RUN_LOCK, stored, partial(self._advance, stored, record))
+
+    async def _replace_abandoned_schedule(self, handled_until: datetime) -> None:
+        """Keep the job from looking overdue if a deployment has left another schedule behind."""
+        while True:
+            await asyncio.sleep(_ABANDONED_AFTER.total_seconds())
+            with suppress(RequestError):  # No run depends on this.
+                stored = await self._store.read()
+                if (record := stored.record) and self._is_abandoned(record):
+                    await self._store.write(self._planner.adopt(record, handled_until), stored)
+                    self._rival_due = None
+
+    def _is_abandoned(self, record: Record) -> bool:
+        if record.last_run and record.last_run.outcome == "running":
+            return False
+        is_late = self._now() - record.next_due > _ABANDONED_AFTER
+        return is_late and record.schedule != self._planner.schedule.description
 
     async def _compete(self, lock_name: bytes, stored: StoredRecord, work: _Turn) -> None:
         """Take a turn if the lock is free, or else wait until its holder has finished."""
@@ -188,7 +223,8 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
             return
         if holder := await lock.leader():
             revision = max(stored.store_revision, holder.mod_revision)
-            await wait_for_change(self._kv, revision, self._pause, key=holder.key)
+            async with self._child_task(self._warn_of_other_holder(holder)):
+                await wait_for_change(self._kv, revision, self._pause, key=holder.key)
         else:
             await asyncio.sleep(RETRY_DELAY_S)
 
@@ -340,7 +376,49 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         logger.info("%s: %s has succeeded", self._description, claim)
         return replace(claim, outcome="succeeded")
 
+    # -- warning of what lasts -------------------------------------------------------------------
     async def _warn_if_overdue(self, claim: Attempt) -> None:
         next_due = self._planner.schedule.next_after(claim.due)
         await lowlevel.sleep_until(self._kv, next_due.timestamp())
-        logger.warning("%s: the next run is due, and waits for %s", self._description, claim)
+        while True:
+            await asyncio.sleep(self._next_overdue_warning_s - lowlevel.current_time(self._kv))
+            self._next_overdue_warning_s = lowlevel.current_time(self._kv) + _WARNING_INTERVAL_S
+            logger.warning(
+                "%s: the next run is due, and waits for %s, which has been running for %.0f s",
+                self._description,
+                claim,
+                (self._now() - claim.started_at).total_seconds(),
+            )
+
+    async def _warn_of_other_holder(self, holder: Item) -> None:
+        """Keep warning if the lock's holder has claimed no run, as when a job is run by hand."""
+        while True:
+            await asyncio.sleep(_WARNING_INTERVAL_S)
+            with suppress(RequestError):  # The client logs an outage.
+                record = (await self._store.read()).record
+                if record and record.last_run and record.last_run.token == holder.create_revision:
+                    return  # That replica warns by itself.
+                logger.warning(
+                    "%s waits for the lock %r, which is held as %.100r",
+                    self._description,
+                    to_text(holder.key.rpartition(b"/")[0]),
+                    to_text(holder.value or b""),
+                )
+
+    def _warn_of_rival_schedule(self, record: Record) -> None:
+        """Warn from the second run on another schedule, because one is normal in a deployment."""
+        own_schedule = self._planner.schedule.description
+        is_new_run = record.handled_until not in (record.since, self._rival_due)
+        if record.schedule == own_schedule or not is_new_run:
+            return
+        now_s = lowlevel.current_time(self._kv)
+        if self._rival_due and now_s >= self._next_rival_warning_s:
+            self._next_rival_warning_s = now_s + _WARNING_INTERVAL_S
+            logger.warning(
+                "%s has the schedule %r here, but another replica keeps running it on %r; give all "
+                "replicas the same schedule, and each job its own name",
+                self._description,
+                own_schedule,
+                record.schedule,
+            )
+        self._rival_due = record.handled_until

@@ -160,7 +160,25 @@ SCHEDULED_TASK = (
         "start_waits_for_a_run",
         "A changed schedule cannot start during a long run.",
         scenarios.next_run_waits_for_a_long_one_but_a_start_does_not,
-        (Edit(AsyncScheduledTask, "_step", ".starting", ".running"),),
+        (Edit(AsyncScheduledTask, "_step", "START_LOCK", "RUN_LOCK"),),
+    ),
+    Mutant(
+        "hung_run_warns_once",
+        "A schedule stops after a single warning.",
+        scenarios.hung_run_is_reported_once_a_minute,
+        (Edit(AsyncScheduledTask, "_warn_if_overdue", "_WARNING_INTERVAL_S", "1e6"),),
+    ),
+    Mutant(
+        "rival_schedule_is_forgotten",
+        "Replicas disagree for good, without a warning.",
+        scenarios.replicas_that_keep_disagreeing_name_both_schedules,
+        (Edit(AsyncScheduledTask, "_step", "self._warn_of_rival_schedule(record)", "pass"),),
+    ),
+    Mutant(
+        "abandoned_schedule_stays",
+        "A healthy job looks overdue after a deployment.",
+        scenarios.schedule_that_a_deployment_leaves_behind_is_replaced,
+        (Edit(AsyncScheduledTask, "_is_abandoned", "return is_late", "return False"),),
     ),
     Mutant(
         "changed_schedule_is_backdated",

@@ -354,6 +354,60 @@ def next_run_waits_for_a_long_one_but_a_start_does_not(fleet: Fleet) -> None:
 
 
 @_scenario
+def hung_run_is_reported_once_a_minute(fleet: Fleet) -> None:
+    fleet.work_s = 1_000
+    fleet.deploy(ttl=30)
+    fleet.deploy(ttl=30)
+    fleet.run_to(145)
+    assert fleet.log.count("the next run is due, and waits") == fleet.log.count("\n") == 3
+
+
+@_scenario
+def slow_runs_are_reported_once_a_minute(fleet: Fleet) -> None:
+    fleet.work_s = 11
+    fleet.deploy()
+    fleet.run_to(75)
+    assert fleet.log.count("the next run is due, and waits") == 1
+
+
+@_scenario
+def run_by_hand_that_holds_up_the_schedule_is_reported(fleet: Fleet) -> None:
+    permit = fleet.admin.run(fleet.admin.kv.election("job/.running").campaign("operator"))
+    fleet.deploy()
+    fleet.run_to(135)
+    assert fleet.log.count("waits for the lock 'job/.running', which is held as 'operator'") == 2
+    fleet.admin.run(permit.release())
+    fleet.run_to(137)
+    assert fleet.runs == [(130, 1)]
+
+
+@_scenario
+def replicas_that_keep_disagreeing_name_both_schedules(fleet: Fleet) -> None:
+    schedules = [f"{second}-59/10 * * * * *" for second in (5, 8)]
+    for cron in schedules:
+        fleet.deploy(every=None, cron=cron)
+    fleet.run_to(17)
+    assert "another replica" not in fleet.log  # This much may be a deployment.
+    fleet.run_to(60)
+    warnings = [line for line in fleet.log.splitlines() if "another replica" in line]
+    assert len(warnings) == 2
+    assert all(cron in line for cron in schedules for line in warnings)
+
+
+@_scenario
+def schedule_that_a_deployment_leaves_behind_is_replaced(fleet: Fleet) -> None:
+    old = fleet.deploy()
+    fleet.deploy(every=200)
+    fleet.run_to(75)
+    assert len(fleet.records) == 2 + 2 * len(fleet.runs)  # A schedule in use is left alone.
+    old.kill()
+    fleet.run_to(190)
+    assert _seconds(fleet.records[-1]["next_due"]) == 200
+    fleet.run_to(201)
+    assert fleet.runs[-2:] == [(70, 1), (200, 1)]
+
+
+@_scenario
 def changed_schedule_makes_nothing_up(fleet: Fleet) -> None:
     fleet.error = ValueError()
     old = fleet.deploy()

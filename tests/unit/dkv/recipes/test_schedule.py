@@ -85,7 +85,8 @@ def test_equal_schedules_have_one_description() -> None:
         (None, 0, "UTC", "number of seconds"),
         (None, timedelta(hours=1), "UTC", "number of seconds"),
         (None, 86_400, "Europe/Berlin", "use `cron`"),
-        ("@daily", None, "UTC", "wrong number of fields.*MON-FRI"),
+        ("@reboot", None, "UTC", "not supported.*@daily"),
+        ("daily", None, "UTC", "wrong number of fields.*MON-FRI"),
         ("0 0 30 2 *", None, "UTC", "bad day-of-month"),
         ("0 0 */31 2 MON#5", None, "UTC", "never matches"),
         ("0 30 2 * * *", None, "Europe/Berlin", "use five fields"),
@@ -97,3 +98,18 @@ def test_equal_schedules_have_one_description() -> None:
 def test_invalid_schedule(cron: Any, every: Any, zone: str, advice: str) -> None:
     with pytest.raises(Invalid, match=advice):
         parse_schedule(cron, every, zone)
+
+
+@pytest.mark.parametrize(
+    ("names", "fields"),
+    [
+        ("@hourly", "0 * * * *"),
+        ("@daily @midnight", "0 0 * * *"),
+        ("@weekly", "0 0 * * 0"),
+        ("@monthly", "0 0 1 * *"),
+        ("@yearly @annually", "0 0 1 1 *"),
+    ],
+)
+def test_nickname_is_recorded_as_its_fields(names: str, fields: str) -> None:
+    for name in names.split():
+        assert CronSchedule(name, "UTC").description == f"{fields} (UTC)"
