@@ -42,6 +42,8 @@ def print_rows(
     rows: Iterable[JsonObject],
     columns: Sequence[str],
     to_cells: Callable[[JsonObject], JsonObject] = lambda row: row,
+    *,
+    wrap: bool = False,
 ) -> None:
     """Print a list of results.
 
@@ -50,6 +52,7 @@ def print_rows(
         rows: The results. json and jsonl print all their fields.
         columns: The columns of the table and raw formats.
         to_cells: Converts a row to human-readable cells, keyed by column.
+        wrap: On a narrow terminal, wrap the widest columns instead of truncating the last.
     """
     if output_format == "json":
         click.echo(dump_json(list(rows), indent=2))
@@ -59,8 +62,30 @@ def print_rows(
     elif output_format == "raw":
         for cells in map(to_cells, rows):
             write_raw(b"\t".join(_encode_raw_cell(cells[column]) for column in columns) + b"\n")
+    elif wrap and sys.stdout.isatty():
+        _print_wrapped_table(columns, map(to_cells, rows))
     else:
         Table(columns).add([to_cells(row) for row in rows])
+
+
+def _print_wrapped_table(columns: Sequence[str], rows: Iterable[JsonObject]) -> None:
+    import rich.console
+    import rich.table
+
+    console = rich.console.Console(markup=False, emoji=False, highlight=False)
+    lines = [[_format_cell(row[column]) for column in columns] for row in rows]
+    table = rich.table.Table(box=None, pad_edge=False)
+    for column in columns:
+        table.add_column(_format_heading(column), overflow="fold")
+    # People copy names from the first column, so keep them whole if that leaves enough room.
+    table.columns[0].no_wrap = all(len(cells[0]) <= console.width // 2 for cells in lines)
+    for cells in lines:
+        table.add_row(*cells)
+    console.print(table)
+
+
+def _format_heading(column: str) -> str:
+    return column.upper().replace("_", " ")
 
 
 def write_raw(data: bytes) -> None:
@@ -101,7 +126,7 @@ class Table:
                 self._widths[index] = max(self._widths[index], cell_len(cell))
         if not self._header_printed:
             self._header_printed = True
-            headings = [column.upper().replace("_", " ") for column in self._columns]
+            headings = [_format_heading(column) for column in self._columns]
             click.echo(click.style(self._format_line(headings), bold=True))
         for cells in lines:
             click.echo(self._format_line(cells))

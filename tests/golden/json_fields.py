@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import chdir, contextmanager
+from datetime import UTC, datetime
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -18,10 +19,12 @@ from threading import Event, Thread
 from typing import Any
 from unittest.mock import patch
 
+import msgspec
 from click.testing import CliRunner
 
 from dkv._protocol import ops
 from dkv.client import Do
+from dkv.recipes._scheduled_task.record import Attempt, Record
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from dkv_services.backup import forks
@@ -160,6 +163,7 @@ def describe_json_fields(directory: Path) -> Iterator[str]:
                 yield from _describe_operations(cluster, name)
         denial = _run_dkvctl(directory, environment, "access test app get a -o json", Exit.FAILED)
         yield from describe_fields(json.loads(denial), "access test ")
+        yield from _describe_failed_job(directory, environment)
         yield from _describe_damaged_backup(directory, environment)
         cluster.stop()
         for name in cluster.names:
@@ -180,6 +184,15 @@ def _write_history(cluster: Cluster) -> None:
         )
         for value in "ab":
             kv.txn(then=[Do.put("old/leased", value, lease=1), Do.put("old/plain", value)])
+
+
+def _describe_failed_job(directory: Path, environment: dict[str, str]) -> Iterator[str]:
+    run = partial(_run_dkvctl, directory, environment)
+    due = datetime(2020, 1, 1, tzinfo=UTC)
+    record = Record("every 60s", due, due, Attempt(due, 1, "web", 1, "failed", due, due, "OSError"))
+    run(f"put job '{msgspec.json.encode(record).decode()}'")
+    for command, code in (("schedule list", Exit.OK), ("schedule check", Exit.UNHEALTHY)):
+        yield from describe_fields(json.loads(run(f"{command} job -o json", code)), f"{command} ")
 
 
 def _describe_damaged_backup(directory: Path, environment: dict[str, str]) -> Iterator[str]:

@@ -46,6 +46,21 @@ def test_readme_examples(examples: ExampleRunner) -> None:
     assert read_line(examples.start("nightly.py")).startswith("sending the invoices of 20")
 
 
+@pytest.mark.posix("needs SIGTERM")
+def test_readme_job_finishes_its_run_on_sigterm(examples: ExampleRunner, tmp_path: Path) -> None:
+    examples.extract("../README.md")
+    examples.unused.remove("example.py")
+    program = tmp_path / "nightly.py"
+    text = program.read_text().replace("0 4 * * *", "* * * * * *")
+    text = text.replace("cron=", "shutdown_timeout=0, cron=")
+    program.write_text(text.replace("flush=True)", "flush=True); run.stopping.wait()"))
+    replica = examples.start("nightly.py")
+    assert read_line(replica)
+    replica.terminate()
+    assert replica.wait() == 0
+    assert examples.kv.get("jobs/invoices").json()["last_run"]["outcome"] == "succeeded"
+
+
 @pytest.mark.parametrize("page", ["locks.md", "transactions.md"])
 def test_guide(examples: ExampleRunner, page: str) -> None:
     examples.follow(page)

@@ -24,7 +24,7 @@ _TIMEOUT_S = 180
 
 
 def requires(*modules: str) -> pytest.MarkDecorator:
-    """Skip a test unless the modules are installed. Only its child processes import them."""
+    """Skip a test unless the modules are installed, without importing them."""
     missing = ", ".join(module for module in modules if find_spec(module) is None)
     reason = f"not installed: {missing}; run `make frameworks-test`"
     return pytest.mark.skipif(bool(missing), reason=reason)

@@ -37,21 +37,29 @@ class Command(BaseCommand):
     def handle(self, *args, **options):
         print("invoices of", datetime.fromisoformat(os.environ["DKV_RUN_DUE"]))
 """
-TRANSLATIONS = """
-import pytest
-from celery.schedules import crontab, schedule
-from tasks import DkvScheduler, app
+CELERY_SETTINGS = """
+CELERY_BROKER_URL = "memory://"
+CELERY_BEAT_SCHEDULER = "celery.beat:PersistentScheduler"
+CELERY_BEAT_SCHEDULE = {"orders": {"task": "import_orders", "schedule": 1}}
+CELERY_BEAT_DKV_PREFIX = "jobs/django/"
+CELERY_BEAT_ENABLE_REMOTE_CONTROL = True
+CELERY_BEAT_MAX_LOOP_INTERVAL = 0.5
+CELERY_BEAT_REMOTE_CONTROL_MAX_TICK_AGE = 2
+"""
+DJANGO_CELERY_APP = """
+import threading
+from celery import Celery, signals
 
-translate = DkvScheduler(app).translate
-assert translate(schedule(130)) == {"every": 130}
-for when, cron in [
-    (crontab("*/20", 7, day_of_week="sat-mon"), "0,20,40 7 * * 0,1,6"),
-    (crontab(0, day_of_month=31, month_of_year="*/6"), "0 * 31 1,7 *"),
-]:
-    assert translate(when) == {"cron": cron, "timezone": "Europe/Berlin"}
-for when in crontab(day_of_month="1-7", day_of_week="mon"), crontab(nowfun=app.now):
-    with pytest.raises(ValueError):
-        translate(when)
+app = Celery("tasks")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+
+def probe():
+    while True:
+        print(app.control.ping())
+
+@signals.beat_init.connect
+def probe_when_the_first_tick_is_old(**_):
+    threading.Timer(4, probe).start()
 """
 
 
@@ -115,7 +123,7 @@ def test_web_job_survives_a_crash_and_a_deployment(
     replicas = [start_gunicorn(project, port, options) for port in ports]
     killed = wait_for("started the report", replicas)
     killed.kill_host()
-    kv.delete_prefix("jobs/report/")  # This saves waiting for the TTL.
+    project.run(project.block("delete --prefix"))  # This saves waiting for the TTL.
 
     survivor = wait_for("started the report", [r for r in replicas if r is not killed])
     survivor.process.terminate()
@@ -128,7 +136,11 @@ def test_web_job_survives_a_crash_and_a_deployment(
     # The second start is a retry, unless the next minute has begun.
     first, second = find_all("report of (.*)", replicas)
     assert last_run(kv, "jobs/report")["attempt"] == (2 if first == second else 1)
-    assert "succeeded" in project.run(project.block("dkvctl history"))
+    assert "succeeded" in project.run(project.block("schedule list"))
+    project.run(project.block("delete jobs/report"))
+    assert "jobs/report: the record is missing" in project.run(
+        "! " + project.block("schedule check")
+    )
 
 
 @requires("gunicorn")
@@ -153,6 +165,7 @@ def test_django_command_makes_up_a_missed_run_once(project: Project, kv: Client)
     terminate(replicas)
     days = find_all(r"invoices of (\S+) 04:00:00", replicas)
     assert len(days) == len(set(days)) > 0
+    assert "invoices of 2027-01-15" in project.run(project.block("dkvctl lock"))
 
 
 @requires("celery", "redis")
@@ -161,11 +174,11 @@ def test_celery_beat_outlasts_outages_of_dkv_and_the_broker(project: Project, kv
     (port,) = free_ports(1)
     project.environment["CELERY_BROKER_URL"] = f"redis://127.0.0.1:{port}"
     worker_command, beat_command = project.block("celery --app").split("&\n")
-    miss_runs(kv, "jobs/beat/orders", "* * * * * (Europe/Berlin)")
+    miss_runs(kv, "jobs/shop/orders", "* * * * * (Europe/Berlin)")
     project.local.stop()
     beats = [project.start(beat_command) for _ in range(3)]
     for beat in beats:
-        wait_for("scheduled task 'jobs/beat/orders'", [beat])
+        wait_for("scheduled task 'jobs/shop/orders'", [beat])
     project.local.start()
 
     killed = wait_for("SchedulingError", beats)
@@ -183,6 +196,12 @@ def test_celery_beat_outlasts_outages_of_dkv_and_the_broker(project: Project, kv
 
 
 @requires("celery", "redis")
-def test_celery_schedules_are_translated_or_refused(project: Project) -> None:
-    (project.directory / "translations.py").write_text(TRANSLATIONS)
-    project.run("python translations.py")
+def test_celery_beat_beside_django_settings(project: Project, kv: Client) -> None:
+    """It overrules their scheduler, takes their prefix, and keeps answering its liveness probe."""
+    project.add_setting(CELERY_SETTINGS)
+    (project.directory / "tasks.py").write_text(DJANGO_CELERY_APP)
+    command = project.block("celery --app").split("&\n")[1]
+    beat = project.start(command, DJANGO_SETTINGS_MODULE="mysite.settings")
+    wait_for("has succeeded", [beat])
+    assert last_run(kv, "jobs/django/orders")
+    wait_for("pong", [beat])

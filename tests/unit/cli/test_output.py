@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv_cli.output import Table
+from dkv_cli.output import Table, print_rows
 from dkv_services.formatting.json_values import bytes_from_json, dump_json, to_json_value
 from dkv_services.formatting.text import escape
 
@@ -73,3 +73,15 @@ def test_table_is_aligned_and_has_one_header(capsys: pytest.CaptureFixture[str])
 def test_piped_output_is_not_truncated(capsys: pytest.CaptureFixture[str]) -> None:
     Table(("key", "value")).add([{"key": b"k", "value": b"v" * 500}])
     assert "v" * 500 in capsys.readouterr().out
+
+
+def test_wrapped_table_fits_the_terminal_and_loses_nothing(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    row = {"name": "x" * 70, "outcome": "[red]:cat:", "schedule": "5," * 30}
+    print_rows("table", [row], list(row), wrap=True)
+    _heading, _, body = capsys.readouterr().out.partition("\n")
+    assert max(map(len, body.splitlines())) <= 80
+    assert [body.count(text) for text in ("x", "[red]:cat:", "5")] == [70, 1, 30]

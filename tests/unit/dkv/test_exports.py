@@ -50,7 +50,11 @@ def test_module_exports_exactly_these_names(module_name: str) -> None:
 
 def test_modules_without_an_underscore_are_public() -> None:
     names = {module.name for module in pkgutil.walk_packages(dkv.__path__, "dkv.")}
-    assert {name for name in names if "._" not in name} == {*EXPORTS, "dkv.pytest_plugin"}
+    assert {name for name in names if "._" not in name} == {
+        *EXPORTS,
+        "dkv.celery",
+        "dkv.pytest_plugin",
+    }
 
 
 def test_exceptions_go_by_their_public_names() -> None:

@@ -75,10 +75,11 @@ def cron(
 ) -> None:
     """Run COMMAND on a schedule, on one of the hosts that run this with the same NAME.
 
-    EXPRESSION has the five fields of cron, or six if it begins with the seconds. The key NAME
-    records its last run and its next due time. A run that is due while all hosts or the cluster are
-    down is made up. Of several missed runs, only the latest is. dkvctl outlasts outages, also at
-    its start. It logs its runs on standard error, and whatever it waits for, such as a permission.
+    EXPRESSION has the five fields of cron, or six if it begins with the seconds, or is a name such
+    as @daily. The key NAME records its last run and its next due time; see `dkvctl schedule`.
+    A run that is due while all hosts or the cluster are down is made up. Of several missed runs,
+    only the latest is. dkvctl outlasts outages, also at its start. It logs its runs on standard
+    error, and whatever it waits for, such as a permission.
 
     COMMAND receives the due time in DKV_RUN_DUE (RFC 3339, in --timezone), the attempt's number in
     DKV_RUN_ATTEMPT, and the fencing token in DKV_LOCK_TOKEN. It runs under a lock, and is

@@ -1,0 +1,147 @@
+"""Read the records of scheduled tasks, and find out what is wrong with each job."""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Literal, NamedTuple
+
+from dkv.client import Client, Do, Item
+from dkv.client._locks.contenders import parse_lock_name
+from dkv.recipes._base import name_prefix
+from dkv.recipes._scheduled_task.record import RUN_LOCK, Record, RunOutcome, parse_record
+from dkv_services.formatting.text import escape, format_time_span
+
+JobOutcome = RunOutcome | Literal["skipped", "missing", "damaged"]
+
+
+class JobProblem(NamedTuple):
+    """Why a job fails its check: a stable code, and a message that is safe to print."""
+
+    code: Literal["missing", "damaged", "failed", "interrupted", "skipped", "overdue", "too_long"]
+    message: str
+
+
+@dataclass(frozen=True)
+class JobStatus:
+    """A scheduled job, as of one revision.
+
+    Attributes:
+        name: The key of its record.
+        outcome: What has become of its latest run, or None if it has had none.
+        record: The record, unless that is "missing" or "damaged".
+    """
+
+    name: bytes
+    outcome: JobOutcome | None
+    record: Record | None = None
+
+    @property
+    def next_due(self) -> datetime | None:
+        """The due time of the first run that has yet to start, or None without a record."""
+        if self.record is None:
+            return None
+        if self.outcome == "released" and self.record.last_run:
+            return self.record.last_run.due
+        return self.record.next_due
+
+
+def list_jobs(kv: Client, prefix: bytes) -> list[JobStatus]:
+    """Return the jobs whose names start with `prefix`, and pass over all other keys.
+
+    Raises:
+        RequestError: The keys could not be read.
+    """
+    records = {}
+    locks: set[tuple[bytes, int]] = set()
+    for item in kv.list(prefix, full=True):
+        if record := parse_record(item.value or b""):
+            records[item.key] = record
+        locks |= _find_locks([item])
+    return [_build_status(name, record, locks) for name, record in records.items()]
+
+
+def read_job(kv: Client, name: bytes) -> JobStatus:
+    """Return the job called `name`, whether or not it has a record.
+
+    Raises:
+        RequestError: The name is empty, or the record or its lock could not be read.
+    """
+    prefix = name_prefix(name)
+    key = prefix[:-1]
+    item, page = kv.txn(then=[Do.get(key), Do.list(prefix + RUN_LOCK + b"/", full=True)]).results
+    if item is None:
+        return JobStatus(key, "missing")
+    if (record := parse_record(item.value)) is None:
+        return JobStatus(key, "damaged")
+    return _build_status(key, record, _find_locks(page.items))
+
+
+def _find_locks(items: Iterable[Item]) -> set[tuple[bytes, int]]:
+    """Return the lock's name and the fencing token of each contender among the items."""
+    return {
+        (name, item.create_revision)
+        for item in items
+        if (name := parse_lock_name(item.key, item.lease))
+    }
+
+
+def _build_status(name: bytes, record: Record, locks: set[tuple[bytes, int]]) -> JobStatus:
+    last = record.last_run
+    if record.skipped and (last is None or record.skipped.last >= last.due):
+        return JobStatus(name, "skipped", record)
+    if last and last.outcome == "running" and (name + b"/" + RUN_LOCK, last.token) not in locks:
+        # Only another replica could record this, and there may be none.
+        return JobStatus(name, "interrupted", record)
+    return JobStatus(name, last.outcome if last else None, record)
+
+
+def find_problems(
+    job: JobStatus, now: datetime, max_overdue_s: float, max_duration_s: float | None
+) -> Iterator[JobProblem]:
+    """Check a job.
+
+    Args:
+        job: The job.
+        now: The current time, with a time zone.
+        max_overdue_s: For how long a run may be due without starting.
+        max_duration_s: For how long an attempt may run, or None for no limit.
+
+    Yields:
+        Each problem. A healthy job has none.
+    """
+    if problem := _check_outcome(job):
+        yield problem
+    cause = "check that a replica is up, and see its log"
+    if job.outcome == "running" and job.record and (last := job.record.last_run):
+        duration_s = (now - last.started_at).total_seconds()
+        running = f"has been running for {format_time_span(duration_s)} on {escape(last.host)}"
+        cause = f"the previous run {running}"
+        if max_duration_s is not None and duration_s > max_duration_s:
+            yield JobProblem("too_long", f"{last} {running}")
+    if (due := job.next_due) and (overdue_s := (now - due).total_seconds()) > max_overdue_s:
+        late = format_time_span(overdue_s)
+        message = f"the run due at {due.isoformat()} is overdue by {late}; {cause}"
+        yield JobProblem("overdue", message)
+
+
+def _check_outcome(job: JobStatus) -> JobProblem | None:
+    last = job.record.last_run if job.record else None
+    skipped = job.record.skipped if job.record else None
+    match job.outcome:
+        case "missing":
+            advice = "check the name, and that a replica is up and may write this key"
+            return JobProblem("missing", f"the record is missing; {advice}")
+        case "damaged":
+            message = "the record is damaged, or the key holds something else; see `dkvctl history`"
+            return JobProblem("damaged", message)
+        case "skipped" if skipped:
+            run = f"the run due at {skipped.last.isoformat()}"
+            return JobProblem("skipped", f"{run} was skipped, because it could not start in time")
+        case "failed" if last:
+            error = f" with {escape(last.error)}" if last.error else ""
+            message = f"{last} has failed{error}; see the log of {escape(last.host)}"
+            return JobProblem("failed", message)
+        case "interrupted" if last:
+            cause = f"{escape(last.host)} has stopped or lost its lock"
+            return JobProblem("interrupted", f"{last} was interrupted, because {cause}")
+    return None

@@ -1,0 +1,149 @@
+"""`dkv.celery.Scheduler` in this process, with dkv and the broker in memory."""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from dkv import Client, DkvError, Misconfigured
+from dkv.testing import MemoryCluster
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.system.frameworks.project import requires
+
+pytestmark = [pytest.mark.nightly, requires("celery")]
+
+DAY = 86_400
+StartBeat = Callable[..., Any]
+
+
+@pytest.fixture
+def memory(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryCluster]:
+    with MemoryCluster() as cluster:
+        cluster.advance((DAY / 2 - time.time()) % DAY)  # At noon, no nightly run is near.
+        monkeypatch.setenv("DKVCTL_ENDPOINT", cluster.endpoint)
+        monkeypatch.setenv("DKVCTL_INSECURE", "1")
+        yield cluster
+
+
+@pytest.fixture
+def kv(memory: MemoryCluster) -> Client:
+    return memory.client(timeout=WAIT_TIMEOUT_S)
+
+
+@pytest.fixture
+def crontab() -> Any:
+    return pytest.importorskip("celery.schedules").crontab
+
+
+@pytest.fixture
+def start_beat(memory: MemoryCluster) -> Iterator[StartBeat]:
+    """A function that takes each entry's schedule, and settings. It mocks `send_task`."""
+    from celery import Celery
+
+    from dkv.celery import Scheduler
+
+    def start(schedules: dict[str, Any], **settings: Any) -> Any:
+        app = stack.enter_context(Celery(broker="memory://"))
+        entries = {name: {"task": name, "schedule": when} for name, when in schedules.items()}
+        app.conf.update({"beat_schedule": entries, "beat_dkv_prefix": "shop/"} | settings)
+        scheduler = Scheduler(app)
+        scheduler.send_task = Mock()
+        stack.callback(scheduler.close)
+        scheduler.tick()
+        return scheduler
+
+    with ExitStack() as stack:
+        yield start
+
+
+def wait_for_record(kv: Client, name: str, text: str = "") -> Any:
+    return wait_until(lambda: (item := kv.get(name)) and text in item.text and item.json(), name)
+
+
+def test_schedules_are_recorded_as_by_the_example_of_1_1(
+    start_beat: StartBeat, kv: Client, crontab: Any
+) -> None:
+    schedules = {
+        "every 130s": 130,
+        "0,20,40 7 * * 0,1,6 (Europe/Berlin)": crontab("*/20", 7, day_of_week="sat-mon"),
+        "0 * 31 1,7 * (Europe/Berlin)": crontab(0, day_of_month=31, month_of_year="*/6"),
+    }
+    start_beat(schedules, timezone="Europe/Berlin", beat_dkv_prefix="jobs/beat/")
+    for name in schedules:
+        assert wait_for_record(kv, f"jobs/beat/{name}")["schedule"] == name
+
+
+def test_one_error_names_all_refused_entries(
+    start_beat: StartBeat, kv: Client, crontab: Any
+) -> None:
+    refused = {
+        "first-monday": crontab(day_of_month="1-7", day_of_week="mon"),
+        "other-clock": crontab(nowfun=Mock()),
+        "custom": type("Custom", (crontab,), {})(),
+        "always": 0,
+    }
+    with pytest.raises(Misconfigured) as caught:
+        start_beat({"orders": 60} | refused)
+    assert {name for name in ("orders", *refused) if repr(name) in str(caught.value)} == {*refused}
+    assert not kv.count("")
+
+
+@pytest.mark.parametrize(
+    ("setting", "value", "advice"),
+    [
+        ("beat_dkv_prefix", None, 'CELERY_BEAT_DKV_PREFIX = "jobs/shop/".*keep "jobs/beat/"'),
+        ("beat_dkv_max_attempts", 0, "positive integer"),
+        ("beat_cron_starting_deadline", 0, "skip every run"),
+    ],
+)
+def test_invalid_setting_is_named(
+    start_beat: StartBeat, crontab: Any, setting: str, value: Any, advice: str
+) -> None:
+    with pytest.raises(DkvError, match=f"{setting}.*{advice}"):
+        start_beat({"orders": crontab()}, **{setting: value})
+
+
+def test_expired_results_are_deleted(start_beat: StartBeat, kv: Client, tmp_path: Path) -> None:
+    start_beat({"orders": DAY}, result_backend=f"file://{tmp_path}")
+    assert wait_for_record(kv, "shop/celery.backend_cleanup")["schedule"] == "0 4 * * * (UTC)"
+
+
+def test_each_application_sends_its_entry_once(
+    start_beat: StartBeat, kv: Client, memory: MemoryCluster
+) -> None:
+    prefixes = ("shop/", "shop", "blog/")
+    beats = [start_beat({"orders": DAY}, beat_dkv_prefix=prefix) for prefix in prefixes]
+    memory.advance(DAY)
+    for name in ("shop/orders", "blog/orders"):
+        wait_for_record(kv, name, "succeeded")
+    for beat in beats:
+        beat.close()
+    assert [beat.send_task.call_count for beat in beats] in ([1, 0, 1], [0, 1, 1])
+
+
+def test_starting_deadline_applies_only_to_crontabs(
+    start_beat: StartBeat, kv: Client, memory: MemoryCluster, crontab: Any
+) -> None:
+    start_beat({"cron": crontab(0, 0), "interval": DAY}, beat_cron_starting_deadline=600)
+    memory.advance(DAY)
+    assert "last_run" not in wait_for_record(kv, "shop/cron", "skipped")
+    wait_for_record(kv, "shop/interval", "succeeded")
+
+
+def test_failure_to_send_is_retried_unless_the_setting_forbids_it(
+    start_beat: StartBeat, kv: Client, memory: MemoryCluster
+) -> None:
+    once = start_beat({"once": DAY}, CELERY_BEAT_DKV_MAX_ATTEMPTS=1)
+    for beat in (once, start_beat({"often": DAY})):
+        beat.send_task.side_effect = [ConnectionError, None]
+    memory.advance(DAY)
+    wait_for_record(kv, "shop/once", "failed")
+    wait_for_record(kv, "shop/often", "finished_at")
+    memory.advance(5)
+    assert wait_for_record(kv, "shop/often", "succeeded")["last_run"]["attempt"] == 2
+    once.close()
+    assert once.send_task.call_count == 1

@@ -1,0 +1,136 @@
+"""`dkvctl schedule`, on records in a `MemoryCluster`. Times are minutes from now."""
+
+import json
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from queue import SimpleQueue
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+from dkv.recipes import ScheduledRun, ScheduledTask
+from dkv.testing import MemoryCluster
+from dkv_cli.ctl.main import cli
+from dkv_cli.exit_codes import Exit
+from tests.support.waiting import WAIT_TIMEOUT_S
+
+
+def at(minutes: float) -> str:
+    return (datetime.now(UTC) + timedelta(minutes=minutes)).isoformat()
+
+
+class Jobs:
+    def __init__(self, cluster: MemoryCluster) -> None:
+        self.kv = cluster.client(timeout=WAIT_TIMEOUT_S)
+        self._options = f"--endpoint {cluster.endpoint} --insecure --timeout 30s"
+
+    def store(
+        self,
+        name: str = "job",
+        *,
+        next_due: float = 600,
+        skipped: float | None = None,
+        due: float = -180,
+        **attempt: Any,
+    ) -> None:
+        record = {"schedule": "0 4 * * * (UTC)", "since": at(-9_000), "next_due": at(next_due)}
+        times = {minutes: at(minutes) for minutes in (due, skipped) if minutes}
+        if attempt:
+            claim = {"due": times[due], "started_at": times[due], "attempt": 1, "token": 1}
+            record["last_run"] = claim | {"host": "web-1:7"} | attempt
+        if skipped:
+            record["skipped"] = {"first": times[skipped], "last": times[skipped]}
+        self.kv.put(name, json.dumps(record))
+
+    def run(self, line: str) -> Result:
+        return CliRunner().invoke(cli, f"{self._options} schedule {line}", catch_exceptions=False)
+
+    def problems(self, arguments: str = "job") -> list[str]:
+        result = self.run(f"check {arguments} -o json")
+        problems = [problem for job in json.loads(result.stdout) for problem in job["problems"]]
+        assert result.exit_code == (Exit.UNHEALTHY if problems else Exit.OK)
+        assert all(problem["message"] in result.stderr for problem in problems)
+        return [problem["code"] for problem in problems]
+
+
+@pytest.fixture
+def jobs() -> Iterator[Jobs]:
+    with MemoryCluster() as cluster:
+        yield Jobs(cluster)
+
+
+@pytest.mark.parametrize(
+    ("record", "problems"),
+    [
+        ({}, []),
+        ({"next_due": -1}, []),
+        ({"next_due": -6}, ["overdue"]),
+        ({"outcome": "succeeded"}, []),
+        ({"outcome": "failed", "next_due": -6}, ["failed", "overdue"]),
+        ({"outcome": "interrupted"}, ["interrupted"]),
+        ({"outcome": "running"}, ["interrupted"]),
+        ({"outcome": "released", "due": -1}, []),
+        ({"outcome": "released", "due": -6}, ["overdue"]),
+        ({"outcome": "released", "due": -6, "skipped": -6}, ["skipped"]),
+        ({"skipped": -60}, ["skipped"]),
+        ({"outcome": "succeeded", "skipped": -60}, ["skipped"]),
+        ({"outcome": "succeeded", "skipped": -240}, []),
+    ],
+    ids=str,
+)
+def test_check(jobs: Jobs, record: dict[str, Any], problems: list[str]) -> None:
+    jobs.store(**record)
+    assert jobs.problems() == problems
+
+
+def test_run_in_progress_needs_its_own_lock_and_obeys_the_limits(jobs: Jobs) -> None:
+    with jobs.kv.lock("job/.running", ttl=600) as permit:
+        jobs.store(outcome="running", token=permit.token, next_due=-10)
+        assert "running 3h" in jobs.run("list job").stdout
+        assert jobs.problems("job --max-overdue 1h --max-duration 4h") == []
+        assert jobs.problems("job --max-duration 2h") == ["too_long", "overdue"]
+        assert "running for 3h on web-1:7" in jobs.run("check job").stderr
+    with jobs.kv.lock("job/.running", ttl=600):
+        assert "interrupted" in jobs.run("list job").stdout
+        assert jobs.problems("job --max-duration 2h") == ["interrupted", "overdue"]
+
+
+def test_real_run_in_progress_is_healthy(jobs: Jobs) -> None:
+    runs: SimpleQueue[ScheduledRun] = SimpleQueue()
+
+    def work(run: ScheduledRun) -> None:
+        runs.put(run)
+        run.stopping.wait()
+
+    with ScheduledTask(jobs.kv, "job/", work, every=0.01, ttl=600, shutdown_timeout=0):
+        runs.get(timeout=WAIT_TIMEOUT_S)
+        assert jobs.problems("job/") == []
+
+
+def test_check_reports_every_name_but_no_value_or_control_character(jobs: Jobs) -> None:
+    jobs.kv.put("other", '{"schedule": "secret"}')
+    jobs.store(outcome="failed", host="\a", error="\a")
+    assert jobs.problems("absent other job") == ["missing", "damaged", "failed"]
+    output = jobs.run("check absent other job").output
+    assert "secret" not in output
+    assert "\a" not in output
+
+
+def test_list_passes_over_other_keys(jobs: Jobs) -> None:
+    jobs.store("jobs/new")
+    jobs.store("jobs/shop/celery.backend_cleanup", outcome="running", next_due=-180)
+    jobs.store("other/job")
+    for number, value in enumerate((b"", b"\xff", b"{}", b"[" * 10_000)):
+        jobs.kv.put(f"jobs/{number}", value)
+    assert jobs.run("list jobs/").stdout.splitlines() == [
+        "NAME                              LAST RUN     NEXT DUE  SCHEDULE",
+        "jobs/new                          none yet     in 10h    0 4 * * * (UTC)",
+        "jobs/shop/celery.backend_cleanup  interrupted  3h late   0 4 * * * (UTC)",
+    ]
+
+
+@pytest.mark.parametrize("command", ["list", "check"])
+def test_outage_keeps_its_exit_code(command: str) -> None:
+    line = f"--endpoint 127.0.0.1:1 --insecure --timeout 50ms schedule {command} job"
+    assert CliRunner().invoke(cli, line).exit_code == Exit.UNAVAILABLE
