@@ -111,6 +111,9 @@ class BackgroundRecipe(Generic[InnerT]):
         self._inner = inner
         self._inner._keep_alive(background)
 
+    def _prepare_callbacks(self) -> None:
+        """Run on the application's thread, before a call that may start or resume the recipe."""
+
     @property
     def running(self) -> bool:
         """Whether the recipe has started in this process, and has not stopped."""
@@ -137,6 +140,7 @@ class BackgroundRecipe(Generic[InnerT]):
             Invalid: The recipe is already running.
             RequestError: The first requests failed, or the client is closed.
         """
+        self._prepare_callbacks()
         with undo_on_interrupt(self._background, self._inner.close):
             self._background.run(partial(self._inner.start, wait=wait))
         return self
@@ -152,6 +156,7 @@ class BackgroundRecipe(Generic[InnerT]):
             Invalid: It has not been started, or runs only in the parent of this forked process.
             Exception: The error that stopped it, if any.
         """
+        self._prepare_callbacks()
         # Closing the client is a normal way to stop.
         with suppress(Rejected):
             self._background.run(self._inner.wait_closed)

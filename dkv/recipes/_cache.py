@@ -719,11 +719,15 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         super().__init__(background, inner)
         self._inner._invoke = in_thread(background, _run_callback)
 
+    def _prepare_callbacks(self) -> None:
+        if self._inner._owner_process != current_process():
+            # Gunicorn applies gevent's patches after the fork, and callbacks then need greenlets.
+            self._inner._invoke = in_thread(self._background, _run_callback)
+
     def _resume_after_fork(self) -> None:
         """In a forked child, resume the cache and let it catch up. Otherwise, do nothing."""
         if self._inner._is_inherited:
-            # Gunicorn applies gevent's patches after the fork, and callbacks then need greenlets.
-            self._inner._invoke = in_thread(self._background, _run_callback)
+            self._prepare_callbacks()
         elif not self._inner._is_catching_up or _callback_process.get() == current_process():
             return
         try:
@@ -777,6 +781,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         Raises:
             Rejected: The cache has stopped.
         """
+        self._prepare_callbacks()
         return self._background.run(self._inner.sync, timeout)
 
     def wait_for_revision(self, revision: int, timeout: float | None = None) -> bool:
@@ -793,6 +798,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         Raises:
             Rejected: The cache has stopped.
         """
+        self._prepare_callbacks()
         return self._background.run(self._inner.wait_for_revision, revision, timeout)
 
     def snapshots(self) -> Iterator[CacheSnapshot[T]]:

@@ -158,3 +158,31 @@ with client() as kv, kv.lease() as lease:
         before_imports=prelude + PATCH,
     )
     assert output == ["True", "True 0.0", "0 True"]
+
+
+def test_cache_uses_greenlets_if_patched_after_a_fork_whatever_its_first_use(
+    programs: Programs,
+) -> None:
+    output = programs.run(
+        """
+import threading
+from dkv.recipes import Cache
+
+def decode(value):
+    return threading.get_native_id()
+
+kv = client()
+cache = Cache(kv, "patched-late/", decode=decode).start()
+for first_use in (cache.snapshot, cache.sync, lambda: cache.wait_for_revision(1), cache.start):
+    if not (child := os.fork()):
+        from gevent import monkey
+        monkey.patch_all(ssl=False)
+        first_use()
+        kv.put("patched-late/thread", str(os.getpid()))
+        cache.sync()
+        print(cache["thread"] == threading.get_native_id(), flush=True)
+        os._exit(0)
+    os.waitpid(child, 0)
+"""
+    )
+    assert output == ["True"] * 4
