@@ -35,7 +35,8 @@ class PlantedError(PermissionError):
         super().__init__(
             errno.EACCES,
             f"{path} belongs to the user {owner.name}, in a directory that other users can write "
-            "to; remove it, or choose a directory that only you can write to",
+            "to; choose a directory that only you can write to, and if you trust that user, move "
+            "it there",
         )
 
 

@@ -24,7 +24,7 @@ from dkv.client import Client
 from dkv.client._config.contexts import Context
 from dkv.client._config.target import TargetOptions
 from dkv_actors.core.backoff_timer import BackoffTimer
-from dkv_actors.runtime.storage.data_dir import has_log
+from dkv_actors.runtime.storage.data_dir import has_log, open_lock
 from dkv_actors.runtime.storage.errors import older_format_error
 from dkv_actors.runtime.storage.restore_marker import has_data
 from dkv_actors.runtime.storage.watermark import has_older_format
@@ -58,7 +58,7 @@ def _lock_directory(directory: Path) -> None:
     Otherwise a second `dkv local` would connect to the first one's nodes and report success.
     """
     directory.mkdir(parents=True, exist_ok=True)
-    lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    lock = open_lock(directory)
     try:
         lock_file(lock)
     except BlockingIOError:

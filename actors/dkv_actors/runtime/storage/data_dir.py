@@ -14,6 +14,7 @@ The directory may contain:
     former/            old files, set aside when the node rejoined as a new member (`archive`)
 """
 
+import errno
 import os
 import time
 from collections.abc import Callable
@@ -55,6 +56,21 @@ def has_log(directory: Path) -> bool:
     with suppress(OSError):
         return (directory / "log.db").stat().st_size > 0
     return False
+
+
+def open_lock(directory: Path) -> int:
+    """Open or create the directory's file `lock`, and return its descriptor.
+
+    Raises:
+        OSError: It cannot be opened, or is a link, which another user could aim at any file.
+    """
+    path = directory / "lock"
+    try:
+        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+    except OSError as error:
+        if os.path.islink(path):
+            raise OSError(errno.ELOOP, f"{path} is a symbolic link, so remove it") from error
+        raise
 
 
 def _check_not_planted(directory: Path) -> None:
@@ -177,7 +193,7 @@ class DataDirectory:
             if not exists(directory):
                 directory.mkdir(mode=0o700, parents=True)
                 sync_directory(directory.parent)
-            self._lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._lock = open_lock(directory)
             self._acquire_lock()
             # The pid only improves an error message. On a full disk, the node must get far enough
             # to release its reserve.

@@ -63,7 +63,7 @@ def create_pipe(path: str) -> Iterator[Callable[[], bytes]]:
 def test_pipe_receives_nothing(replace: bool) -> None:
     with create_pipe("tmp/a") as read:
         give_away("tmp/a")
-        with pytest.raises(FileError, match=f"tmp/a {REFUSAL}.*; remove it, or choose a dir"):
+        with pytest.raises(FileError, match=f"tmp/a {REFUSAL}.*; choose a dir"):
             write("tmp/a", replace=replace)
         assert not read()
 
@@ -206,3 +206,11 @@ def test_strangers_directory_on_a_volume_is_used_as_elsewhere() -> None:
     give_away(create_directory("tmp/certs"), create_file("tmp/certs/a"))
     check_directory(Path("tmp/certs"))
     write("tmp/certs/a")
+
+
+def test_refusal_does_not_advise_removing_what_may_be_the_only_key() -> None:
+    os.chmod("tmp", 0o1777)
+    give_away(create_directory("tmp/certs"))
+    with pytest.raises(PlantedError, match="if you trust that user, move it") as caught:
+        check_directory(Path("tmp/certs"))
+    assert "remove" not in str(caught.value)

@@ -136,3 +136,12 @@ def test_locked_directory_names_its_holder(directory: Path, stores: OpenStores) 
         DataDirectory(directory, stores.warnings.append)
     assert caught.value.exit_code is ExitCode.LOCKED
     assert f"{directory} is in use by another process (pid {os.getpid()})" in str(caught.value)
+
+
+def test_link_named_lock_is_not_followed(tmp_path: Path) -> None:
+    (tmp_path / "log.db").write_text("x")
+    (tmp_path / "victim").write_text("kept")
+    (tmp_path / "lock").symlink_to("victim")
+    with pytest.raises(FatalError, match="lock is a symbolic link"):
+        DataDirectory(tmp_path)
+    assert (tmp_path / "victim").read_text() == "kept"
