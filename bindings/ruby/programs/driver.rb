@@ -91,7 +91,7 @@ class Command
 
   def write_options
     { expected: @fields["expected"], timeout: seconds,
-      kind: @fields["session"] == false ? :once : :write }
+      kind: @fields["session"] == false ? :once : :write }.compact
   end
 
   def seconds(name = "timeout_ms") = @fields[name]&.fdiv(1000)

@@ -18,6 +18,15 @@ class LiveTest < Minitest::Test
 
   def teardown = @kv.close
 
+  def test_expected_nil_warns_once_for_each_line
+    assert_silent { @kv.put("unchecked", "a") }
+    warning = /\A[^\n]*live\.rb:\d+: warning: `expected: nil` is deprecated[^\n]*\n\z/
+    assert_output("", warning) { 2.times { @kv.put("unchecked", "b", expected: nil) } }
+    assert_equal "b", @kv.get("unchecked").value
+    assert_output("", warning) { @kv.delete("unchecked", expected: nil) }
+    assert_silent { assert_nil @kv.delete("unchecked") }
+  end
+
   def test_keys
     key = "\0\xff key".b
     revision = @kv.put(key, "one").mod_revision

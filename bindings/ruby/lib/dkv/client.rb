@@ -1,5 +1,7 @@
 # frozen_string_literal: true
 
+require "set"
+
 require_relative "credential_source"
 require_relative "engine"
 require_relative "lock"
@@ -25,6 +27,10 @@ module Dkv
       %w[get list hash snapshot space members status tail member_list].to_h { |it| [it, :read] },
       %w[read_txn watch history leases lease_renew access].to_h { |it| [it, :read] }
     ).freeze
+
+    # The default of `expected:`, which tells a write without a condition from an accidental nil.
+    OMITTED = Object.new.freeze
+    private_constant :OMITTED
 
     # @return [Numeric] the default timeout of calls, in seconds
     attr_reader :timeout
@@ -141,8 +147,8 @@ module Dkv
     end
 
     # Like {#put}, but returns a {Future}.
-    def put_async(key, value, expected: nil, lease: nil, ignore_lease: nil, **options)
-      check_expected(expected)
+    def put_async(key, value, expected: OMITTED, lease: nil, ignore_lease: nil, **options)
+      expected = check_expected(expected)
       lease_arguments = [lease&.to_int, ignore_lease] if lease || ignore_lease
       call_async("put", key.b, value.b, expected, *lease_arguments, **options) do |response|
         Written.new(response.result)
@@ -150,8 +156,8 @@ module Dkv
     end
 
     # Like {#delete}, but returns a {Future}.
-    def delete_async(key, expected: nil, **options)
-      check_expected(expected)
+    def delete_async(key, expected: OMITTED, **options)
+      expected = check_expected(expected)
       call_async("delete", key.b, expected, **options) do |response|
         Deleted.new(1, response.result) unless response.result.zero?
       end
@@ -324,8 +330,21 @@ module Dkv
     # An empty string usually comes from a variable that is not set.
     def presence(argument) = (argument unless argument.to_s.empty?)
 
+    # Warns once for each calling line. Ruby would hide the category :deprecated by default.
+    def warn_of_expected_nil
+      location = caller_locations.find { |it| it.path != __FILE__ }
+      line = "#{location&.path}:#{location&.lineno}"
+      return unless (@warned_lines ||= Set.new).add?(line)
+
+      warn "#{line}: warning: `expected: nil` is deprecated, because dkv then changes the key " \
+           "without any check; pass 0 if the key must not exist, or omit `expected:`"
+    end
+
+    # Returns the revision, or nil if there is no condition.
     def check_expected(expected)
-      return if expected.nil? || expected.is_a?(Integer)
+      warn_of_expected_nil if expected.nil?
+      return if expected.nil? || expected.equal?(OMITTED)
+      return expected if expected.is_a?(Integer)
 
       raise ArgumentError, "`expected:` must be an Integer, such as the `mod_revision` of a result"
     end
