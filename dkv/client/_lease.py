@@ -9,7 +9,7 @@ import asyncio
 import math
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, TypeVar
 
 from msgspec.structs import replace
 
@@ -21,9 +21,10 @@ from dkv.client._engine import calls
 from dkv.client._loop_driver import LoopDriver
 from dkv.client._results import Outcome
 from dkv.client._tracing import background_work
-from dkv.client._txn import Compare, Do, generate_lease_id
+from dkv.client._txn import Compare, Do, generate_lease_id, transact
 from dkv.client._watch import RETRY_DELAY_S
 
+T = TypeVar("T")
 _SAFE_TTL_FRACTION = 0.9
 _RENEWALS_PER_TTL = 3
 # Do not wait long to revoke a lost lease. It expires soon anyway, and the cluster is probably
@@ -121,6 +122,8 @@ class AsyncLease:
         self._not_held_reason = "it has not been granted yet; use `await` or `async with`"
         # What the log should name as lost with the lease, such as its lock.
         self._purpose = ""
+        # The barrier after the last unanswered grant, or 0 if there was none.
+        self._barrier = 0
         # The calls that `_start_revoke` has started.
         self._cleanups: list[asyncio.Future[Any]] = []
 
@@ -173,6 +176,7 @@ class AsyncLease:
             self.check()  # All children would otherwise grant the same id.
         if not self._exists:
             self._cleanups = []  # Those of an earlier attempt concern another id.
+            self._barrier = 0
             try:
                 await self._grant()
             except (asyncio.CancelledError, Uncertain):
@@ -220,9 +224,13 @@ class AsyncLease:
         self._cleanups = [self._start_cleanup(calls.lease_revoke(self.id))]
 
     def _start_cleanup(self, request: calls.CallSpec[Any]) -> asyncio.Future[Any]:
-        if wait_s := self._driver.barrier_wait_s:  # It must not time out before it can be sent.
-            request = replace(request, timeout=wait_s + self._driver.timeout)
-        return self._driver.start_cleanup(request)
+        return self._driver.start_cleanup(self._after_grant(request))
+
+    def _after_grant(self, request: calls.CallSpec[T]) -> calls.CallSpec[T]:
+        """Keep a request from overtaking the grant, and from timing out before it can be sent."""
+        if wait_s := self._driver.barrier_wait_s(self._barrier):
+            return replace(request, barrier=self._barrier, timeout=wait_s + self._driver.timeout)
+        return request
 
     def _pending_cleanups(self) -> list[asyncio.Future[Any]]:
         loop = asyncio.get_running_loop()
@@ -233,7 +241,7 @@ class AsyncLease:
 
     async def _wait_for_revoke(self, timeout: float | None = None) -> None:
         """Wait for the calls that `_start_revoke` has started."""
-        if not self._exists and self._driver.barrier_wait_s:
+        if not self._exists and self._driver.barrier_wait_s(self._barrier):
             return  # A caller that has given up on the grant must not wait for unrelated writes.
         if self.lost.is_set():
             timeout = _LOST_REVOKE_TIMEOUT_S
@@ -251,7 +259,7 @@ class AsyncLease:
             )
         except (asyncio.CancelledError, Uncertain):
             # A cleanup that overtook the grant would find nothing, and leave its keys for a TTL.
-            self._driver.add_write_barrier()
+            self._barrier = self._driver.barrier
             raise
         if outcome:
             self.ttl = outcome.results[0]
@@ -393,10 +401,22 @@ class TxnLease(AsyncLease):
 
         Raises:
             Rejected: Nothing was applied.
-            Uncertain: The transaction may have been applied, but the lease is not held. Undo the
-                writes, and call `revoke`.
+            Uncertain: The transaction may have been applied, but the lease is not held. Call
+                `undo`, and then `revoke`. Do the same after a cancellation.
         """
         return await self._grant(*then, when=when)
+
+    async def undo(self, when: Iterable[Compare], then: Iterable[Do]) -> Outcome:
+        """Run a transaction that cannot overtake a cancelled or uncertain `grant`.
+
+        Args:
+            when: The conditions, which should check that the grant was applied.
+            then: The operations that undo its writes.
+
+        Returns:
+            The outcome.
+        """
+        return await self._driver.call(self._after_grant(transact(Do.txn(when, then))), None)
 
     @contextmanager
     def revoking(self) -> Iterator[None]:

@@ -157,14 +157,14 @@ class LoopDriver:
         future.add_done_callback(asyncio.Future.exception)
         return future
 
-    def add_write_barrier(self) -> None:
-        """Keep later writes from overtaking one that was cancelled or is uncertain."""
-        self._engine.retries.add_barrier()
-
     @property
-    def barrier_wait_s(self) -> float:
-        """The longest that such a barrier can still hold new writes back, or 0 if there is none."""
-        return self._engine.retries.barrier_wait_us / 1_000_000
+    def barrier(self) -> int:
+        """Marks the writes so far, even cancelled or uncertain ones. See `CallSpec.barrier`."""
+        return self._engine.retries.barrier
+
+    def barrier_wait_s(self, barrier: int) -> float:
+        """Return the longest that a barrier can still hold a call back, or 0 if it is passed."""
+        return self._engine.retries.barrier_wait_us(barrier) / 1_000_000
 
     def _begin(self, request: CallSpec[Any]) -> tuple[Call, asyncio.Future[CallResult]]:
         loop = asyncio.get_running_loop()
@@ -190,6 +190,8 @@ class LoopDriver:
         engine = self._engine
         call = engine.call(request, self.timeout, done)
         call.on_push = on_push
+        if request.barrier:
+            call.hold_back(request.barrier)
         engine.begin(call)
         if self._scheduled_flush is None:
             self._flush_soon()

@@ -90,6 +90,7 @@ class CallSpec(Struct, Generic[T], frozen=True):
         kind: Which calls may share its message (`grouping.py`). By default, `op` decides.
         wait_us: How long the node may hold a long poll. This extends the timeout.
         timeout: The timeout in seconds, or None for the client's default.
+        barrier: Marks the writes that a `LoopDriver` must not let it overtake, or 0 for none.
     """
 
     op: RawOp
@@ -98,6 +99,7 @@ class CallSpec(Struct, Generic[T], frozen=True):
     kind: str | None = None
     wait_us: int = 0
     timeout: float | None = None
+    barrier: int = 0
 
     def with_timeout(self, timeout: float) -> "CallSpec[T]":
         """Return a copy with its own timeout in seconds. Raise `Invalid` if it is out of range."""

@@ -110,6 +110,7 @@ class Call:
         timeout_us: The timeout from which the deadline was computed, for error messages.
 
     Attributes:
+        barrier: The barrier that the call waits for, or 0 for none.
         on_push: If set, it sees each result first, and returns whether that is a push: a result
             after which the call stays pending. `done` receives only the last result. Like `done`,
             it is cleared on completion, because its owner usually refers back to the call.
@@ -117,6 +118,7 @@ class Call:
 
     __slots__ = (
         "__weakref__",
+        "barrier",
         "deadline_us",
         "done",
         "group",
@@ -157,6 +159,13 @@ class Call:
         self.deadline_us = deadline_us + wait_us
         self.pinned_endpoint = pinned_endpoint
         self.group: CallGroup | None = None
+        self.barrier = 0
+
+    def hold_back(self, barrier: int) -> None:
+        """Wait for a barrier (`session.py`), and share a message only with calls that do so too."""
+        self.barrier = barrier
+        if self.kind != UNBATCHED:
+            self.kind = f"{self.kind} after {barrier}"
 
 
 def _is_linearizable_key_read(op: tuple[Any, ...]) -> bool:

@@ -180,6 +180,8 @@ class RetryEngine:
         self.ready: list[CallGroup] = []
         # Groups that wait for a session, or for capacity in its window of in-flight writes.
         self._session_queue: list[CallGroup] = []
+        # Groups that wait for their barrier. Unlike those above, they let later writes pass.
+        self._held_back: list[CallGroup] = []
         # For each kind of call, the group that new calls may still join.
         self._open_groups: dict[str, CallGroup] = {}
         # A lower bound on the time at which the next timer is due.
@@ -263,6 +265,7 @@ class RetryEngine:
             permanent: Whether a retry by the application would fail too.
         """
         self._session_queue.clear()
+        self._held_back.clear()
         for group in list(self._groups):
             for call in group.pending_calls():
                 if group.is_write and (group.maybe_applied or group.is_in_flight):
@@ -373,14 +376,14 @@ class RetryEngine:
             group.first_sequence = 0
             self._resume_queued_writes()
 
-    def add_barrier(self) -> None:
-        """Hold new writes back until they cannot overtake any earlier one (`session.py`)."""
-        self._session.add_barrier()
-
     @property
-    def barrier_wait_us(self) -> int:
-        """The longest that a barrier can still hold new writes back, or 0 if there is none."""
-        if not self._session.has_barrier:
+    def barrier(self) -> int:
+        """Marks the writes so far, for a call that must not overtake them (`session.py`)."""
+        return self._session.barrier
+
+    def barrier_wait_us(self, barrier: int) -> int:
+        """Return the longest that a barrier can still hold a call back, or 0 if it is passed."""
+        if self._session.has_passed(barrier):
             return 0
         deadline_us = max(group.last_deadline_us for group in self._groups if group.first_sequence)
         return max(deadline_us - self.now_us, 0) + _GRACE_US
@@ -390,6 +393,9 @@ class RetryEngine:
         if self._session_queue:
             self.ready.extend(self._session_queue)
             self._session_queue.clear()
+        if self._held_back:
+            self.ready.extend(self._held_back)
+            self._held_back.clear()
 
     def _open_session(self, group: CallGroup) -> None:
         if self._is_opening_session:
@@ -460,10 +466,11 @@ class RetryEngine:
                     group, partial(Unavailable, Code.CONNECTION_LOST, "watch interrupted")
                 )
                 continue
+            if (barrier := group.calls[0].barrier) and not self._session.has_passed(barrier):
+                self._enqueue(group, self._held_back)
+                continue
             if group.needs_session and not self._assign_sequences(group):
-                group.location = QUEUED
-                self._wake_at(group, group.deadline_us)
-                self._session_queue.append(group)
+                self._enqueue(group, self._session_queue)
                 continue
             for part in self._split_reads(group):
                 self._send(part)
@@ -546,6 +553,11 @@ class RetryEngine:
         group.location = READY
         group.wake_us = NEVER_US
         self.ready.append(group)
+
+    def _enqueue(self, group: CallGroup, queue: list[CallGroup]) -> None:
+        group.location = QUEUED
+        self._wake_at(group, group.deadline_us)
+        queue.append(group)
 
     def _pause(self, group: CallGroup, pause_us: int) -> None:
         group.location = PAUSED

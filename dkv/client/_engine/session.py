@@ -5,8 +5,8 @@ The cluster must remember a write's response until the client has received it, s
 size of in-flight writes are limited to a window.
 
 Writes in flight may execute in any order, even after their callers have stopped waiting. A barrier
-holds new writes back until the window has passed all earlier ones. The new ones then announce a
-higher `lowest_sequence`, after which the cluster rejects an earlier write as stale.
+marks the writes so far. A cleanup that waits until the window has passed it announces a higher
+`lowest_sequence`, after which the cluster rejects those writes as stale.
 """
 
 from dkv._limits import CLIENT_WINDOW_BYTES, SEQUENCE_WINDOW
@@ -25,7 +25,8 @@ class SessionSequence:
         # Maps the first sequence number of each in-flight message to its size, in ascending order.
         self._in_flight: dict[int, int] = {}
         self._in_flight_bytes = 0
-        self._barrier_sequence = 1
+        # Barriers count on across sessions, so that one from an ended session has been passed.
+        self._barrier_offset = 0
         self._last_used_us = 0
         self._ttl_us = 0
 
@@ -39,8 +40,8 @@ class SessionSequence:
     def end(self) -> None:
         """Forget the session. Its writes no longer count as in flight, or hold others back."""
         self.id = 0
+        self._barrier_offset += self._next_sequence
         self._next_sequence = 1
-        self._barrier_sequence = 1
         self._in_flight.clear()
         self._in_flight_bytes = 0
 
@@ -59,13 +60,13 @@ class SessionSequence:
         return next(iter(self._in_flight), self._next_sequence)
 
     @property
-    def has_barrier(self) -> bool:
-        """Whether new writes must wait for those before the last `add_barrier`."""
-        return self.lowest_sequence < self._barrier_sequence
+    def barrier(self) -> int:
+        """A positive number that marks the writes so far."""
+        return self._barrier_offset + self._next_sequence
 
-    def add_barrier(self) -> None:
-        """Ensure that each write so far executes before all later ones, or never."""
-        self._barrier_sequence = self._next_sequence
+    def has_passed(self, barrier: int) -> bool:
+        """Return whether each write before a barrier executes before a new one, or never."""
+        return not self._in_flight or self._barrier_offset + self.lowest_sequence >= barrier
 
     def allocate(self, count: int, now_us: int, size: int = 0) -> int:
         """Allocate consecutive sequence numbers for a message.
@@ -76,10 +77,10 @@ class SessionSequence:
             size: The total size of the writes, in bytes.
 
         Returns:
-            The first sequence number, or 0 if the window is full or has not passed a barrier.
+            The first sequence number, or 0 if the window is full.
         """
         first_sequence = self._next_sequence
-        if self.has_barrier or first_sequence + count - self.lowest_sequence > SEQUENCE_WINDOW:
+        if first_sequence + count - self.lowest_sequence > SEQUENCE_WINDOW:
             return 0
         if self._in_flight and self._in_flight_bytes + size > CLIENT_WINDOW_BYTES:
             return 0

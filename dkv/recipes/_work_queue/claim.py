@@ -242,7 +242,7 @@ class Claim:
         try:
             while True:
                 try:
-                    await self._kv.txn([self._has_lease], [undo, Do.delete(keys.claim)])
+                    await self.lease.undo([self._has_lease], [undo, Do.delete(keys.claim)])
                 except TRANSIENT_ERRORS as error:
                     await pause.after(error)
                 else:

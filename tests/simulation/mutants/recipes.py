@@ -1,6 +1,7 @@
 """Mutants of the recipes: at least one for each combination of a recipe and a fault."""
 
 from dkv.client import AsyncLease
+from dkv.client._engine.retries import RetryEngine
 from dkv.recipes import AsyncCache, AsyncJob, AsyncLeaderTask, AsyncRegistration, AsyncWorkQueue
 from dkv.recipes import _permit as permit
 from dkv.recipes._base import AsyncBackgroundRecipe
@@ -228,7 +229,19 @@ RECIPES = (
         "revocation_overtakes_cancelled_grant",
         "A cancelled `acquire` revokes its lease too early, and takes the lock for nobody.",
         lambda _seed: interrupted_waits.test_cancelled_call_leaves_nothing_held("lock"),
-        (Edit(AsyncLease, "_grant", "self._driver.add_write_barrier()", "pass"),),
+        (Edit(AsyncLease, "_grant", "self._driver.barrier", "0"),),
+    ),
+    Mutant(
+        "undo_overtakes_cancelled_claim",
+        "A cancelled claim is undone too early, and so counts as an attempt.",
+        lambda _seed: interrupted_waits.test_cancelled_claim_does_not_count_as_an_attempt(),
+        (Edit(Claim, "_undo", "self.lease.undo", "self._kv.txn"),),
+    ),
+    Mutant(
+        "cleanup_delays_other_writes",
+        "All writes wait behind the cleanup of a cancelled `acquire`, so further ones time out.",
+        lambda _seed: interrupted_waits.test_cancelled_acquire_delays_no_other_lock(),
+        (Edit(RetryEngine, "flush", "self._held_back", "self._session_queue"),),
     ),
     Mutant(
         "cache_applies_half_a_revision",

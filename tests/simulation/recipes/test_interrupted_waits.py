@@ -175,6 +175,55 @@ def test_timeout_while_the_node_is_paused_leaves_the_lock_free(
         _assert_nothing_is_held(world, client)
 
 
+def test_cancelled_acquire_delays_no_other_lock() -> None:
+    """Otherwise the delayed calls time out too, and delay the next ones in turn."""
+
+    async def try_lock(number: int) -> bool:
+        await asyncio.sleep(number / 8)
+        try:
+            async with asyncio.timeout(0.25 if number == 10 else 1.1):
+                permit = await client.kv.lock(f"lock{number}", ttl=_TTL_S).acquire()
+        except TimeoutError:
+            return False
+        async with asyncio.timeout(1.1):
+            await permit.release()
+        return True
+
+    async def find_failures() -> list[int]:
+        results = await asyncio.gather(*map(try_lock, range(30)), return_exceptions=True)
+        return [number for number, result in enumerate(results) if result is not True]
+
+    with _simulate() as (world, client, _link):
+        client.engine.reply_us = SECOND
+        assert client.run(find_failures()) == [10]
+        _assert_nothing_is_held(world, client)
+
+
+def test_cleanup_does_not_wait_for_later_writes() -> None:
+    with _simulate() as (world, client, link):
+        for name, delay_us in (("first", 300 * MS), ("second", SECOND)):
+            link.start_slow_write(delay_us)
+            with pytest.raises(TimeoutError):
+                client.run(asyncio.wait_for(client.kv.lock(name, ttl=_TTL_S).acquire(), 0.001))
+            world.run(20 * MS)
+        world.run(400 * MS)
+        assert not client.run(client.kv.lock("first").holder())
+        assert client.run(client.kv.lock("second").holder())
+
+
+def test_cancelled_claim_does_not_count_as_an_attempt() -> None:
+    for point in count():
+        with _simulate() as (world, client, link):
+            items = client.run(client.kv.page("queue")).items
+            link.start_slow_write(700 * MS)
+            claim = AsyncWorkQueue(client.kv, "queue", ttl=_TTL_S).claim()
+            if not _cancel_at(point, claim, client, link).cancelled():
+                break
+            world.run(SECOND)
+            assert client.run(client.kv.page("queue")).items == items
+    assert point > 3
+
+
 def test_lease_can_be_granted_after_each_cancellation() -> None:
     async def grant_three_times() -> None:
         lease = client.kv.lease(_TTL_S)

@@ -474,11 +474,12 @@ def test_writes_of_a_lost_session_hold_no_others_back() -> None:
     client = ClientHarness()
     client.put()
     client.wait(1_600 * MS)
-    client.retries.add_barrier()
+    barrier = client.retries.barrier
+    assert client.retries.barrier_wait_us(barrier) > 0
     client.reject(client.take("put"), Code.SESSION_LOST)
-    assert client.retries.barrier_wait_us == 0
-    client.retries.add_barrier()  # As a lease does when its grant is uncertain.
-    assert client.retries.barrier_wait_us == 0
+    assert client.retries.barrier_wait_us(barrier) == 0
+    client.put()  # The new session uses the same sequence number.
+    assert client.retries.barrier_wait_us(barrier) == 0
 
 
 def test_possibly_applied_write_never_moves_to_new_session() -> None:
