@@ -4,7 +4,7 @@ import re
 import shutil
 import socket
 import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -28,7 +28,11 @@ also_through_proxies = pytest.mark.parametrize(
 )
 
 _DOCUMENTATION = Path(__file__).parents[3] / "docs/migrating-from-etcd.md"
-_DOCUMENTED_CONFIGS = {"haproxy": r"```text\n(global\n.*?)```", "nginx": r"```nginx\n(.*?)```"}
+_DOCUMENTED_CONFIGS = {
+    "haproxy": r"```text\n(global\n.*?)```",
+    "haproxy-tcp": r"```text\n(listen etcd\n.*?)```",
+    "nginx": r"```nginx\n(.*?)```",
+}
 _NGINX_MAIN_CONFIG = """
 user root;  # Ignored for other users. As root, nginx would give its files to nobody.
 daemon off;
@@ -50,32 +54,38 @@ _EDITS_FOR_NODE_WITHOUT_TLS = {
 
 @contextmanager
 def run_proxy(
-    name: str, node: Endpoint, directory: Path, edits: Mapping[str, str] | None = None
+    name: str, nodes: Sequence[Endpoint], directory: Path, edits: Mapping[str, str] | None = None
 ) -> Iterator[Endpoint]:
-    """Run a proxy in front of `node`, or skip the test if that proxy is not installed.
+    """Run a proxy in front of `nodes`, or skip the test if that proxy is not installed.
 
     Args:
-        name: One of `PROXIES`.
-        node: The etcd port.
+        name: One of `PROXIES`, or "haproxy-tcp", which leaves TLS to the nodes.
+        nodes: The etcd ports of one cluster.
         directory: An empty directory for the proxy's files.
         edits: Parts of the documented configuration, and their replacements.
     """
-    program = shutil.which(name) or shutil.which(name, path="/usr/sbin")
+    package = name.removesuffix("-tcp")
+    program = shutil.which(package) or shutil.which(package, path="/usr/sbin")
     if program is None:
-        pytest.skip(f"install {name}")
+        pytest.skip(f"install {package}")
     (port,) = free_ports(1)
     address = f"127.0.0.1:{port}"
-    ca = _issue_certificate(directory)
+    ca = nodes[0].ca if name == "haproxy-tcp" else _issue_certificate(directory)
 
     [config] = re.findall(_DOCUMENTED_CONFIGS[name], _DOCUMENTATION.read_text(), re.DOTALL)
     config = _edit(config, edits or {})
-    if node.ca is None:
+    if nodes[0].ca is None:
         config = _edit(config, _EDITS_FOR_NODE_WITHOUT_TLS[name])
     else:
-        shutil.copy(node.ca, directory / "etcd-ca.crt")
-    config = _edit(config, {"n1.example.com:2379": node.address, "/etc/proxy/": f"{directory}/"})
+        shutil.copy(nodes[0].ca, directory / "etcd-ca.crt")
+    [server] = re.findall(r" +server n1.*\n", config)
+    servers = "".join(
+        _edit(server, {"n1.example.com:2379": node.address}).replace(" n1 ", f" n{number} ")
+        for number, node in enumerate(nodes, 1)
+    )
+    config = _edit(config, {server: servers}).replace("/etc/proxy/", f"{directory}/")
     file = directory / "proxy.conf"
-    if name == "haproxy":
+    if package == "haproxy":
         file.write_text(_edit(config, {"bind :2379": f"bind {address}"}))
         arguments = ["-n", "500", "-f", str(file)]
     else:

@@ -59,7 +59,7 @@ def route_to(
         if proxy is None:
             return node.etcd.endpoint()
         directory = tmp_path_factory.mktemp(proxy)
-        return proxies.enter_context(run_proxy(proxy, node.etcd.endpoint(), directory))
+        return proxies.enter_context(run_proxy(proxy, [node.etcd.endpoint()], directory))
 
     with ExitStack() as proxies:
         yield route
