@@ -1,4 +1,4 @@
-"""Runs the commands of docs/stolen-keys.md and docs/certificates.md as printed."""
+"""Runs the commands of stolen-keys.md, certificates.md and security.md in docs/ as printed."""
 
 import json
 import subprocess
@@ -99,6 +99,18 @@ def test_firewall_locks_out_active_intruder(site: Site, intruder: subprocess.Pop
     site.run(block._replace(text=block.text.replace("10.0.0.100", "10.0.0.99")))  # A typo.
     site.run(block, BECOME_ADMIN, REVOKE, RESET, CHECK_MEMBERS, GIVE_BACK, unblock)
     assert_locked_out(site, intruder)
+
+
+def test_reloaded_firewall_refuses_removed_address(site: Site) -> None:
+    [rules] = read_blocks("security.md")["Firewall rules"]
+    node = site.nodes[0]
+    probe = f"curl --silent --insecure https://{node.address}:2379/health"
+    with_outsider = rules.text.replace("10.0.1.0/28", site.outsider.address)
+    node.run(f"nft -f - <<EOF\n{with_outsider}EOF")
+    site.outsider.run(probe)
+    node.run(f"nft -f - <<EOF\n{rules.text}EOF")
+    assert site.outsider.address not in node.run("nft list set inet dkv clients")
+    site.wait_until_healthy()
 
 
 def test_restore_locks_out_active_intruder(site: Site, intruder: subprocess.Popen[bytes]) -> None:
