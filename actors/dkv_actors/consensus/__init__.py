@@ -6,5 +6,5 @@ write_admission     rejects writes when memory or disk space is short
 disk_reservations   the disk space for entries that are not applied yet
 lease_expiry        appends the entries that expire leases and sessions
 compaction_proposer appends the compactions that the state machine asks for
-handover            gives up the leadership on a low disk or a stall
+handover            gives up the leadership on a low or slow disk, or a stall
 """

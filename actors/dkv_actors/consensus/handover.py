@@ -1,5 +1,6 @@
-"""Hands the leadership to a healthier voter when the leader is low on disk space or stalled."""
+"""Hands the leadership to a healthier voter when the leader is low on space, stalled or slow."""
 
+from dkv._limits import MS
 from dkv_actors.core.health import stall_problem
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import LogLine
@@ -14,6 +15,12 @@ from dkv_actors.core.timing import STALL_US
 # stall timeouts, the leader transfers its leadership all the same.
 _SLOW_APPLY_STALL_TIMEOUTS = 10
 
+# A write to the log takes two syncs, so it is slow only beyond the 600 ms per sync that dkv
+# supports. The wide gap between slow and fast keeps similar disks from taking turns as leader.
+_SLOW_WRITE_US = 1_400 * MS
+_FAST_WRITE_US = _SLOW_WRITE_US // 4
+_SLOW_WRITES_IN_A_ROW = 3  # A single one may just have met a checkpoint.
+
 
 class Handover:
     """Watches the health of this node during one term as leader."""
@@ -25,11 +32,17 @@ class Handover:
         self._durable_index = raft.state_machine.durable_index
         self._last_apply_progress_us = raft.now.us
         self._backoff_until_us = 0
+        self._persisted_index = raft.persisted_index
+        self._writing_since_us = 0
+        self._is_write_slow = False
+        # For each voter, during how many of this node's slow writes in a row it has been fast.
+        self._fast_streaks: dict[str, int] = {}
 
     def check(self) -> None:
         """Start a transfer if one would help. Call this with each periodic heartbeat."""
         self._hand_over_if_disk_low()
         self._hand_over_if_stalled()
+        self._hand_over_if_outpaced()
 
     def _hand_over_if_disk_low(self) -> None:
         """Transfer leadership if this node is low on disk space and a majority has more space.
@@ -77,14 +90,30 @@ class Handover:
             # No thread hangs, but entries are waiting. This happens, for example, while a large
             # database is verified after a restart.
             problem = "is applying log entries too slowly"
-        if not problem or leader.transfer.target or raft.now.us < self._backoff_until_us:
+        if not problem:
             return
         targets = [
             name
             for name in transfer.eligible_targets(raft, leader)
             if get_health(raft, leader, name).stores_entries
         ]
-        if targets:
+        self._hand_over(targets, problem)
+
+    def _hand_over_if_outpaced(self) -> None:
+        """Transfer leadership to a voter whose log is consistently far faster than this node's."""
+        raft = self._raft
+        self._track_writes()
+        # If commits have to wait for this disk, they would do so under any other leader too.
+        if raft.commit_index > raft.persisted_index:
+            streaks = self._fast_streaks
+            targets = [name for name in streaks if streaks[name] >= _SLOW_WRITES_IN_A_ROW]
+            self._hand_over(targets, "writes its Raft log far more slowly; check the disk")
+
+    def _hand_over(self, targets: list[str], problem: str) -> None:
+        """Start a transfer to the first target, if any, unless one has just been started."""
+        raft = self._raft
+        leader = self._leader
+        if targets and not leader.transfer.target and raft.now.us >= self._backoff_until_us:
             # Writes wait during a transfer, so a failed transfer must not be repeated at once.
             self._backoff_until_us = raft.now.us + raft.timing.election_us_max + STALL_US
             message = f"transferring leadership to {targets[0]}, because this node {problem}"
@@ -93,6 +122,25 @@ class Handover:
                 LogLine(severity="warning", reason="disk_stalled", message=message),
             )
             transfer.start(raft, leader, targets[0])
+
+    def _track_writes(self) -> None:
+        """Time the log's current write, and update the streaks of the voters that are fast."""
+        raft = self._raft
+        leader = self._leader
+        now_us = raft.now.us
+        streaks = self._fast_streaks
+        if raft.persisted_index > self._persisted_index:
+            streaks = {name: streaks[name] + 1 for name in streaks} if self._is_write_slow else {}
+            self._persisted_index = raft.persisted_index
+            self._writing_since_us = 0
+        if not self._writing_since_us and raft.persisted_index < raft.log.last.index:
+            self._writing_since_us = now_us
+        self._is_write_slow = 0 < self._writing_since_us < now_us - _SLOW_WRITE_US
+        self._fast_streaks = {
+            name: streaks.get(name, 0)
+            for name in transfer.healthy_targets(raft, leader)
+            if not 0 < leader.progress[name].behind_since_us < now_us - _FAST_WRITE_US
+        }
 
     def _track_apply(self) -> int:
         """Return for how many microseconds the state machine has had work but made no progress."""

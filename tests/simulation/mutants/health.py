@@ -3,7 +3,7 @@
 from dkv_actors.consensus.handover import Handover
 from dkv_actors.core.raft import member_health
 from tests.simulation.mutants import Edit, Mutant
-from tests.simulation.scenarios import test_health
+from tests.simulation.scenarios import test_health, test_slow_leader
 
 HEALTH = (
     # `disk_pressure` is 0 if a member has enough free disk space.
@@ -20,5 +20,17 @@ HEALTH = (
         # A node is stalled if one of its components hangs, for example in a disk write.
         # `stall_problem` describes that condition, and returns "" if nothing hangs.
         (Edit(Handover, "_hand_over_if_stalled", "stall_problem(raft.stalled_component)", "''"),),
+    ),
+    Mutant(
+        "slow_leader_stays",
+        "A leader whose disk is far slower than its followers' keeps its leadership.",
+        test_slow_leader.slow_leader_hands_over,
+        (Edit(Handover, "check", "self._hand_over_if_outpaced()", "pass"),),
+    ),
+    Mutant(
+        "slow_members_take_turns",
+        "A slow leader hands over to a member that is just as slow.",
+        test_slow_leader.leader_stays,
+        (Edit(Handover, "_track_writes", "now_us - _FAST_WRITE_US", "0"),),
     ),
 )

@@ -158,7 +158,7 @@ PROGRESS = (
         (
             Edit(
                 Handover,
-                "_hand_over_if_stalled",
+                "_hand_over",
                 "transfer.start(raft, leader, targets[0])",
                 "raft.become_follower(raft.term)",
             ),

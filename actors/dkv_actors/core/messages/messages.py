@@ -869,7 +869,7 @@ Reason = Literal[
     "disk_ok",  # there is enough free disk space again
     "disk_replaced",  # a member restarted with an empty or different data directory
     "disk_slow",  # this node's disk has delayed an election
-    "disk_stalled",  # this node gave up leadership, because one of its components is stalled
+    "disk_stalled",  # this node gave up leadership, because a component is stalled or far too slow
     "election",  # this node starts an election; the message gives the cause
     "etcd",  # an event at the etcd port, such as its start, its exit or a security warning
     "evicted",  # the cluster no longer accepts this node's data, so the node restarts to rejoin

@@ -1,0 +1,96 @@
+"""Tests when a leader hands over because its disk is slow, although it never stalls."""
+
+import asyncio
+from collections.abc import Sequence
+
+import pytest
+
+from dkv._limits import KIB, MS, SECOND
+from dkv_actors.core.messages.messages import DiskPressure
+from tests.support.seeds import seeds
+from tests.support.simulator.progress.cluster import (
+    FAULTS,
+    MBIT,
+    SLOWEST_SYNC_US,
+    Cluster,
+    Conditions,
+    Disk,
+)
+
+pytestmark = pytest.mark.ci
+
+FAST = Disk()
+SLOW = Disk.steady(900 * MS)
+
+
+def start_cluster(seed: int, disks: Sequence[Disk], writers: int = 0) -> Cluster:
+    """Start a cluster whose leader has the first disk. Leaving it checks for further elections."""
+    # These conditions only give the bystander enough patience, and the logs their checkpoints.
+    initial_disks = (Disk(state_us=SLOW.state_us),) * len(disks)
+    cluster = Cluster(Conditions(seed, len(disks), 1_000 * MBIT, disks=initial_disks))
+    for name, disk in zip((cluster.leader, *cluster.followers), disks, strict=True):
+        node = cluster.world.nodes[name]
+        node.sync_us, node.state_sync_us = disk
+        node.syncs_inline = False  # A slow inline sync would cost an ordinary election.
+
+    async def write(number: int) -> None:
+        await asyncio.sleep(number / writers)
+        while True:
+            await cluster.client.kv.put(f"load/{number}", bytes(10 * KIB))
+            await asyncio.sleep(1)
+
+    for number in range(writers):
+        cluster.client.start(write(number))
+    return cluster
+
+
+def slow_leader_hands_over(
+    seed: int, disks: Sequence[Disk] = (SLOW, FAST, FAST), writers: int = 0
+) -> None:
+    with start_cluster(seed, disks, writers) as cluster:
+        world = cluster.world
+        old_leader = world.nodes[cluster.leader]
+        end_us = world.now_us + 15 * SECOND
+        world.run_until(lambda: not old_leader.is_leader or world.now_us > end_us)
+        assert not old_leader.is_leader, "the slow leader stayed"
+        cluster.recover(5 * SECOND)
+        assert world.nodes[cluster.leader].sync_us == FAST.log_us
+        world.run(15 * SECOND)
+
+
+def leader_stays(seed: int, disks: Sequence[Disk] = (SLOW,) * 3, writers: int = 50) -> None:
+    with start_cluster(seed, disks, writers) as cluster:
+        cluster.world.run(60 * SECOND)
+
+
+@pytest.mark.parametrize("seed", seeds(1, nightly=5))
+@pytest.mark.parametrize("writers", [0, 50])
+@pytest.mark.parametrize("followers", [(FAST, FAST), (Disk.steady(300 * MS), FAST), (FAST,) * 4])
+def test_slow_leader_hands_over_once(followers: tuple[Disk, ...], writers: int, seed: int) -> None:
+    slow_leader_hands_over(seed, (SLOW, *followers), writers)
+
+
+@pytest.mark.parametrize("seed", seeds(1, nightly=5))
+@pytest.mark.parametrize("writers", [0, 50])
+@pytest.mark.parametrize(("min_ms", "max_ms"), [(600, 600), (800, 800), (950, 950), (1, 950)])
+def test_equal_disks_keep_their_leader(min_ms: int, max_ms: int, writers: int, seed: int) -> None:
+    sync_us = (min_ms * MS, max_ms * MS)
+    leader_stays(seed, (Disk(sync_us, sync_us),) * 3, writers)
+
+
+@pytest.mark.parametrize("seed", seeds(1, nightly=5))
+def test_leader_with_a_supported_disk_stays(seed: int) -> None:
+    leader_stays(seed, (Disk.steady(SLOWEST_SYNC_US), FAST, FAST), writers=10)
+
+
+def test_slow_leader_stays_if_every_commit_needs_it() -> None:
+    with start_cluster(1, (SLOW, FAST, FAST)) as cluster:
+        FAULTS["dead"](cluster.world, cluster.followers[0])
+        cluster.world.run(30 * SECOND)
+
+
+def test_slow_leader_stays_if_the_others_are_low_on_space() -> None:
+    with start_cluster(1, (SLOW, FAST, FAST)) as cluster:
+        for name in cluster.followers:
+            cluster.world.nodes[name].disk.pressure = DiskPressure.LOW
+        cluster.world.run(30 * SECOND)
