@@ -54,8 +54,6 @@ _MAX_CLOCK_LEAD = timedelta(seconds=60)
 # A full store still admits a lock, so each try adds to its history before the claim is rejected.
 _QUOTA_DELAY_S = 5.0
 _WARNING_INTERVAL_S = 60.0
-# No replica follows a schedule whose run is this late. Twice this is well below `--max-overdue`.
-_ABANDONED_AFTER = timedelta(seconds=60)
 
 # The work of a turn. It gets the permit, and a time that is safe to record.
 _Turn = Callable[[AsyncLeaderPermit, datetime], Awaitable[None]]
@@ -186,26 +184,9 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         self._checked_at = now
         if now < (wake_time := self._planner.wake_time(record, now)):
             self._pause.record_success()
-            async with self._child_task(self._replace_abandoned_schedule(self._handled_until)):
-                await lowlevel.sleep_until(self._kv, wake_time.timestamp())
+            await lowlevel.sleep_until(self._kv, wake_time.timestamp())
         else:
             await self._compete(RUN_LOCK, stored, partial(self._advance, stored, record))
-
-    async def _replace_abandoned_schedule(self, handled_until: datetime) -> None:
-        """Keep the job from looking overdue if a deployment has left another schedule behind."""
-        while True:
-            await asyncio.sleep(_ABANDONED_AFTER.total_seconds())
-            with suppress(RequestError):  # No run depends on this.
-                stored = await self._store.read()
-                if (record := stored.record) and self._is_abandoned(record):
-                    await self._store.write(self._planner.adopt(record, handled_until), stored)
-                    self._rival_due = None
-
-    def _is_abandoned(self, record: Record) -> bool:
-        if record.last_run and record.last_run.outcome == "running":
-            return False
-        is_late = self._now() - record.next_due > _ABANDONED_AFTER
-        return is_late and record.schedule != self._planner.schedule.description
 
     async def _compete(self, lock_name: bytes, stored: StoredRecord, work: _Turn) -> None:
         """Take a turn if the lock is free, or else wait until its holder has finished."""

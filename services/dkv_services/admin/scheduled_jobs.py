@@ -111,7 +111,7 @@ def find_problems(
     """
     if problem := _check_outcome(job):
         yield problem
-    cause = "check that a replica is up, and see its log"
+    cause = "see whether a replica is up and what it logs, or restart one if the schedule is old"
     if job.outcome == "running" and job.record and (last := job.record.last_run):
         duration_s = (now - last.started_at).total_seconds()
         running = f"has been running for {format_time_span(duration_s)} on {escape(last.host)}"

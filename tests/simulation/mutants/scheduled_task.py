@@ -175,12 +175,6 @@ SCHEDULED_TASK = (
         (Edit(AsyncScheduledTask, "_step", "self._warn_of_rival_schedule(record)", "pass"),),
     ),
     Mutant(
-        "abandoned_schedule_stays",
-        "A healthy job looks overdue after a deployment.",
-        scenarios.schedule_that_a_deployment_leaves_behind_is_replaced,
-        (Edit(AsyncScheduledTask, "_is_abandoned", "return is_late", "return False"),),
-    ),
-    Mutant(
         "changed_schedule_is_backdated",
         "A run from before a change is made up.",
         scenarios.changed_schedule_makes_nothing_up,

@@ -395,16 +395,13 @@ def replicas_that_keep_disagreeing_name_both_schedules(fleet: Fleet) -> None:
 
 
 @_scenario
-def schedule_that_a_deployment_leaves_behind_is_replaced(fleet: Fleet) -> None:
-    old = fleet.deploy()
-    fleet.deploy(every=200)
-    fleet.run_to(75)
-    assert len(fleet.records) == 2 + 2 * len(fleet.runs)  # A schedule in use is left alone.
-    old.kill()
+def idle_old_replica_does_not_cost_the_new_one_its_run(fleet: Fleet) -> None:
+    fleet.deploy(every=1_000)
+    fleet.deploy(every=None, cron="1 * * * *").kill()
     fleet.run_to(190)
-    assert _seconds(fleet.records[-1]["next_due"]) == 200
-    fleet.run_to(201)
-    assert fleet.runs[-2:] == [(70, 1), (200, 1)]
+    fleet.deploy(every=None, cron="1 * * * *")
+    fleet.run_to(192)
+    assert fleet.runs == [(60, 1)]
 
 
 @_scenario
