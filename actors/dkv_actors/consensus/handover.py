@@ -1,6 +1,5 @@
 """Hands the leadership to a healthier voter when the leader is low on space, stalled or slow."""
 
-from dkv._limits import MS
 from dkv_actors.core.health import stall_problem
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import LogLine
@@ -15,11 +14,8 @@ from dkv_actors.core.timing import STALL_US
 # stall timeouts, the leader transfers its leadership all the same.
 _SLOW_APPLY_STALL_TIMEOUTS = 10
 
-# A write to the log takes two syncs, so it is slow only beyond the 600 ms per sync that dkv
-# supports. The wide gap between slow and fast keeps similar disks from taking turns as leader.
-_SLOW_WRITE_US = 1_400 * MS
-_FAST_WRITE_US = _SLOW_WRITE_US // 4
-_SLOW_WRITES_IN_A_ROW = 3  # A single one may just have met a checkpoint.
+# More than one write to the log takes on the slowest disks that dkv supports: two syncs of 600 ms.
+_MAX_LOG_LAG_US = STALL_US // 2
 
 
 class Handover:
@@ -32,11 +28,7 @@ class Handover:
         self._durable_index = raft.state_machine.durable_index
         self._last_apply_progress_us = raft.now.us
         self._backoff_until_us = 0
-        self._persisted_index = raft.persisted_index
-        self._writing_since_us = 0
-        self._is_write_slow = False
-        # For each voter, during how many of this node's slow writes in a row it has been fast.
-        self._fast_streaks: dict[str, int] = {}
+        self._log_kept_up_us = raft.now.us
 
     def check(self) -> None:
         """Start a transfer if one would help. Call this with each periodic heartbeat."""
@@ -100,13 +92,16 @@ class Handover:
         self._hand_over(targets, problem)
 
     def _hand_over_if_outpaced(self) -> None:
-        """Transfer leadership to a voter whose log is consistently far faster than this node's."""
+        """Transfer leadership if the others keep committing entries long before this node has them.
+
+        A disk that is no slower than theirs catches up with each write, however heavy the load.
+        """
         raft = self._raft
-        self._track_writes()
-        # If commits have to wait for this disk, they would do so under any other leader too.
-        if raft.commit_index > raft.persisted_index:
-            streaks = self._fast_streaks
-            targets = [name for name in streaks if streaks[name] >= _SLOW_WRITES_IN_A_ROW]
+        leader = self._leader
+        if raft.persisted_index >= (leader.commit_index_at(raft.now.us - _MAX_LOG_LAG_US) or 0):
+            self._log_kept_up_us = raft.now.us
+        elif raft.now.us - self._log_kept_up_us > 2 * STALL_US:  # A checkpoint is over by then.
+            targets = transfer.healthy_targets(raft, leader)
             self._hand_over(targets, "writes its Raft log far more slowly; check the disk")
 
     def _hand_over(self, targets: list[str], problem: str) -> None:
@@ -122,25 +117,6 @@ class Handover:
                 LogLine(severity="warning", reason="disk_stalled", message=message),
             )
             transfer.start(raft, leader, targets[0])
-
-    def _track_writes(self) -> None:
-        """Time the log's current write, and update the streaks of the voters that are fast."""
-        raft = self._raft
-        leader = self._leader
-        now_us = raft.now.us
-        streaks = self._fast_streaks
-        if raft.persisted_index > self._persisted_index:
-            streaks = {name: streaks[name] + 1 for name in streaks} if self._is_write_slow else {}
-            self._persisted_index = raft.persisted_index
-            self._writing_since_us = 0
-        if not self._writing_since_us and raft.persisted_index < raft.log.last.index:
-            self._writing_since_us = now_us
-        self._is_write_slow = 0 < self._writing_since_us < now_us - _SLOW_WRITE_US
-        self._fast_streaks = {
-            name: streaks.get(name, 0)
-            for name in transfer.healthy_targets(raft, leader)
-            if not 0 < leader.progress[name].behind_since_us < now_us - _FAST_WRITE_US
-        }
 
     def _track_apply(self) -> int:
         """Return for how many microseconds the state machine has had work but made no progress."""

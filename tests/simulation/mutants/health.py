@@ -31,6 +31,6 @@ HEALTH = (
         "slow_members_take_turns",
         "A slow leader hands over to a member that is just as slow.",
         test_slow_leader.leader_stays,
-        (Edit(Handover, "_track_writes", "now_us - _FAST_WRITE_US", "0"),),
+        (Edit(Handover, "_hand_over_if_outpaced", "raft.persisted_index", "-1"),),
     ),
 )

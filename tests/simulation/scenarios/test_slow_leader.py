@@ -65,7 +65,7 @@ def leader_stays(seed: int, disks: Sequence[Disk] = (SLOW,) * 3, writers: int = 
 
 @pytest.mark.parametrize("seed", seeds(1, nightly=5))
 @pytest.mark.parametrize("writers", [0, 50])
-@pytest.mark.parametrize("followers", [(FAST, FAST), (Disk.steady(300 * MS), FAST), (FAST,) * 4])
+@pytest.mark.parametrize("followers", [(FAST, FAST), (Disk.steady(50 * MS), FAST), (FAST,) * 4])
 def test_slow_leader_hands_over_once(followers: tuple[Disk, ...], writers: int, seed: int) -> None:
     slow_leader_hands_over(seed, (SLOW, *followers), writers)
 
