@@ -7,8 +7,8 @@ from pathlib import Path
 from tests.support.processes.cluster import NODE_COMMAND, Cluster
 
 ROOT = Path(__file__).resolve().parents[3]
-# The latest release before this version (1.0.0), from which the nightly tests upgrade.
-PREVIOUS_RELEASE = "b4cad334a14a232fb50ad3c0219285ac4de5b845"
+# The latest release before this version (1.1.0), from which the nightly tests upgrade.
+PREVIOUS_RELEASE = "9b49a0b71d728ba64957e037a3c4b1e6bcc5e3ed"
 
 
 def use_source(cluster: Cluster, source: Path | None, *names: str) -> None:
