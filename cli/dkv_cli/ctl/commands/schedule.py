@@ -71,8 +71,8 @@ def check(
     """Check that the named jobs are healthy, for monitoring.
 
     Exits with code 8, and says why, if a job's record is missing or damaged, if its latest run has
-    failed, was interrupted or was skipped, or if it exceeds one of the limits below. A job that has
-    never been due is healthy.
+    failed, was interrupted or was skipped, or if it exceeds --max-overdue or --max-duration.
+    A job that has never been due is healthy.
 
     \b
     Example:
