@@ -1,4 +1,4 @@
-"""`dkv.celery.Scheduler` in this process, with dkv and the broker in memory."""
+"""The scheduler for Celery in this process, with dkv and the broker in memory."""
 
 import time
 from collections.abc import Callable, Iterator
