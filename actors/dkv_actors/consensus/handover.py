@@ -1,5 +1,6 @@
 """Hands the leadership to a healthier voter when the leader is low on space, stalled or slow."""
 
+from dkv._limits import MS
 from dkv_actors.core.health import stall_problem
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import LogLine
@@ -14,8 +15,10 @@ from dkv_actors.core.timing import STALL_US
 # stall timeouts, the leader transfers its leadership all the same.
 _SLOW_APPLY_STALL_TIMEOUTS = 10
 
-# More than one write to the log takes on the slowest disks that dkv supports: two syncs of 600 ms.
-_MAX_LOG_LAG_US = STALL_US // 2
+# The slowest syncs that dkv supports take 600 ms. A leader with such a disk stays.
+_MAX_SYNC_US = 700 * MS
+# A checkpoint sets any log back, but for only about five syncs.
+_MAX_SYNCS_BEHIND = 8
 
 
 class Handover:
@@ -92,17 +95,20 @@ class Handover:
         self._hand_over(targets, problem)
 
     def _hand_over_if_outpaced(self) -> None:
-        """Transfer leadership if the others keep committing entries long before this node has them.
+        """Transfer leadership if this node's log is slow, and stays a sync behind the commits.
 
-        A disk that is no slower than theirs catches up with each write, however heavy the load.
+        The lag is measured in this node's own syncs, so a load that slows all disks does not count.
         """
         raft = self._raft
         leader = self._leader
-        if raft.persisted_index >= (leader.commit_index_at(raft.now.us - _MAX_LOG_LAG_US) or 0):
+        # The commit index is only recorded at heartbeats, so look back one more interval.
+        lag_us = raft.log_sync_us + raft.timing.heartbeat_us
+        is_behind = raft.persisted_index < (leader.commit_index_at(raft.now.us - lag_us) or 0)
+        if raft.log_sync_us <= _MAX_SYNC_US or not is_behind:
             self._log_kept_up_us = raft.now.us
-        elif raft.now.us - self._log_kept_up_us > 2 * STALL_US:  # A checkpoint is over by then.
+        elif raft.now.us - self._log_kept_up_us > _MAX_SYNCS_BEHIND * raft.log_sync_us:
             targets = transfer.healthy_targets(raft, leader)
-            self._hand_over(targets, "writes its Raft log far more slowly; check the disk")
+            self._hand_over(targets, "syncs far more slowly than the others; check its disk")
 
     def _hand_over(self, targets: list[str], problem: str) -> None:
         """Start a transfer to the first target, if any, unless one has just been started."""

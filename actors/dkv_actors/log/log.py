@@ -248,7 +248,7 @@ class Log:
         if self._has_new_term_or_vote() or is_stopping:
             self._write_watermark()
         if self._last_sequence > previous_sequence:
-            outbox.append((CONSENSUS, Persisted(self._last_sequence)))
+            outbox.append((CONSENSUS, Persisted(self._last_sequence, sync_us)))
         for outgoing in send_after_sync:
             outbox.append((PeerConnection(outgoing.member), outgoing.frame))
 

@@ -23,11 +23,14 @@ FAST = Disk()
 SLOW = Disk.steady(900 * MS)
 
 
-def start_cluster(seed: int, disks: Sequence[Disk], writers: int = 0) -> Cluster:
+def start_cluster(
+    seed: int, disks: Sequence[Disk], writers: int = 0, heartbeat_us: int = 0
+) -> Cluster:
     """Start a cluster whose leader has the first disk. Leaving it checks for further elections."""
     # These conditions only give the bystander enough patience, and the logs their checkpoints.
     initial_disks = (Disk(state_us=SLOW.state_us),) * len(disks)
-    cluster = Cluster(Conditions(seed, len(disks), 1_000 * MBIT, disks=initial_disks))
+    conditions = Conditions(seed, len(disks), 1_000 * MBIT, disks=initial_disks)
+    cluster = Cluster(conditions._replace(heartbeat_us=heartbeat_us, election_us=5 * heartbeat_us))
     for name, disk in zip((cluster.leader, *cluster.followers), disks, strict=True):
         node = cluster.world.nodes[name]
         node.sync_us, node.state_sync_us = disk
@@ -50,10 +53,10 @@ def slow_leader_hands_over(
     with start_cluster(seed, disks, writers) as cluster:
         world = cluster.world
         old_leader = world.nodes[cluster.leader]
-        end_us = world.now_us + 40 * SECOND
+        end_us = world.now_us + 15 * SECOND
         world.run_until(lambda: not old_leader.is_leader or world.now_us > end_us)
         assert not old_leader.is_leader, "the slow leader stayed"
-        cluster.recover(5 * SECOND)
+        cluster.recover(cluster.conditions.disk_delay_us)  # The client may use the slow node.
         assert not old_leader.is_leader
         world.run(15 * SECOND)
 
@@ -79,8 +82,15 @@ def test_equal_disks_keep_their_leader(min_ms: int, max_ms: int, writers: int, s
 
 
 @pytest.mark.parametrize("seed", seeds(1, nightly=5))
-def test_leader_with_a_supported_disk_stays(seed: int) -> None:
-    leader_stays(seed, (Disk.steady(SLOWEST_SYNC_US), FAST, FAST), writers=10)
+@pytest.mark.parametrize("heartbeat_ms", [100, 300, 1_000])
+@pytest.mark.parametrize(
+    "disks", [(Disk.steady(SLOWEST_SYNC_US), FAST, FAST), (SLOW,) * 3], ids=["supported", "equal"]
+)
+def test_leader_stays_with_any_heartbeat_interval(
+    disks: tuple[Disk, ...], heartbeat_ms: int, seed: int
+) -> None:
+    with start_cluster(seed, disks, writers=10, heartbeat_us=heartbeat_ms * MS) as cluster:
+        cluster.world.run(60 * SECOND)
 
 
 def test_slow_leader_stays_if_every_commit_needs_it() -> None:

@@ -444,9 +444,15 @@ class DeclareDataLost(LocalMessage, frozen=True):
 
 # == Log → consensus ==============================================================================
 class Persisted(LocalMessage, frozen=True):
-    """Every `Persist` up to `sequence` is on disk. This is a leader's own acknowledgement."""
+    """Every `Persist` up to `sequence` is on disk. This is a leader's own acknowledgement.
+
+    Attributes:
+        sequence: The number of the last write.
+        sync_us: How long the log's sync took, or 0 if the writes needed none.
+    """
 
     sequence: int
+    sync_us: int = 0
 
 
 class Fetched(LocalMessage, frozen=True):

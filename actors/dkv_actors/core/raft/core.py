@@ -152,6 +152,7 @@ class Raft:
         peers: The disk id and boot id that each member has used most recently.
         lookup_initial_member: Returns the addresses and key of an initial member, given its name.
         disk: The latest measurement of this node's free disk space.
+        log_sync_us: How long the latest sync of this node's log took.
         stalled_component: The part of this node that is not making progress, or "".
         exit_at_us: When this node exits because it was removed, or 0 if it is still a member.
     """
@@ -215,6 +216,7 @@ class Raft:
         self.acknowledged = AcknowledgedIndexes(state.acknowledged)
 
         self.disk = DiskSpaceChanged(applied_index=state.applied_index)
+        self.log_sync_us = 0
         self.stalled_component = ""
         self.exit_at_us = 0
 

@@ -212,6 +212,7 @@ def step_down_and_handle(raft: Raft, role: Role, sender: Peer, msg: Message) -> 
 def _handle_persisted(raft: Raft, role: Role, _sender: Peer, msg: Persisted) -> None:
     """Record that the log writes up to number `msg.sequence` are on disk."""
     raft.complete_writes(msg.sequence)
+    raft.log_sync_us = msg.sync_us or raft.log_sync_us
     if isinstance(role, Leader):
         commit.acknowledge_own_log(raft, role)
 

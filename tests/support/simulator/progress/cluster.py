@@ -85,6 +85,7 @@ class Conditions(NamedTuple):
         via_follower: Whether the workload's client can reach only one node, a follower.
         disks: Each member's disk. By default, all are fast.
         election_us: The election timeout, if it is longer than the links require.
+        heartbeat_us: The heartbeat interval, likewise.
     """
 
     seed: int
@@ -95,6 +96,7 @@ class Conditions(NamedTuple):
     via_follower: bool = False
     disks: tuple[Disk, ...] = ()
     election_us: int = 0
+    heartbeat_us: int = 0
 
     @classmethod
     def generate(cls, seed: int) -> Self:
@@ -140,7 +142,7 @@ class Conditions(NamedTuple):
             10 * self.round_trip_us,
             largest_entry_us * 5 // 4,
         )
-        heartbeat_us = max(Timing().heartbeat_us, 2 * self.round_trip_us)
+        heartbeat_us = max(self.heartbeat_us or Timing().heartbeat_us, 2 * self.round_trip_us)
         return Timing(heartbeat_us, election_us, 2 * election_us, step_down_us=2 * election_us)
 
 
