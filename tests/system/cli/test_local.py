@@ -155,7 +155,7 @@ def _install_crash_switch(local: Local) -> Path:
     (local.directory / "sitecustomize.py").write_text(
         "import os, sys\nif 'local' not in sys.orig_argv and os.path.exists('crash'): os._exit(1)\n"
     )
-    local.environment["PYTHONPATH"] += f":{local.directory}"
+    local.environment["PYTHONPATH"] = str(local.directory)
     return local.directory / "crash"
 
 
