@@ -95,14 +95,15 @@ class Handover:
         self._hand_over(targets, problem)
 
     def _hand_over_if_outpaced(self) -> None:
-        """Transfer leadership if this node's log is slow, and stays a sync behind the commits.
+        """Transfer leadership if this node's log is slow, and stays behind the commits.
 
         The lag is measured in this node's own syncs, so a load that slows all disks does not count.
         """
         raft = self._raft
         leader = self._leader
+        # When a sync ends, the log may lack only what arrived during it, so allow half that time.
         # The commit index is only recorded at heartbeats, so look back one more interval.
-        lag_us = raft.log_sync_us + raft.timing.heartbeat_us
+        lag_us = raft.log_sync_us // 2 + raft.timing.heartbeat_us
         is_behind = raft.persisted_index < (leader.commit_index_at(raft.now.us - lag_us) or 0)
         if raft.log_sync_us <= _MAX_SYNC_US or not is_behind:
             self._log_kept_up_us = raft.now.us

@@ -24,7 +24,12 @@ SLOW = Disk.steady(900 * MS)
 
 
 def start_cluster(
-    seed: int, disks: Sequence[Disk], writers: int = 0, heartbeat_us: int = 0
+    seed: int,
+    disks: Sequence[Disk],
+    writers: int = 0,
+    heartbeat_us: int = 0,
+    *,
+    fast_watermark: bool = False,
 ) -> Cluster:
     """Start a cluster whose leader has the first disk. Leaving it checks for further elections."""
     # These conditions only give the bystander enough patience, and the logs their checkpoints.
@@ -35,6 +40,8 @@ def start_cluster(
         node = cluster.world.nodes[name]
         node.sync_us, node.state_sync_us = disk
         node.syncs_inline = False  # A slow inline sync would cost an ordinary election.
+        if fast_watermark:  # A disk that lacks only bandwidth syncs this small file quickly.
+            node.log_sync_steps -= {"watermark.write"}
 
     async def write(number: int) -> None:
         await asyncio.sleep(number / writers)
@@ -48,9 +55,13 @@ def start_cluster(
 
 
 def slow_leader_hands_over(
-    seed: int, disks: Sequence[Disk] = (SLOW, FAST, FAST), writers: int = 0
+    seed: int,
+    disks: Sequence[Disk] = (SLOW, FAST, FAST),
+    writers: int = 0,
+    *,
+    fast_watermark: bool = False,
 ) -> None:
-    with start_cluster(seed, disks, writers) as cluster:
+    with start_cluster(seed, disks, writers, fast_watermark=fast_watermark) as cluster:
         world = cluster.world
         old_leader = world.nodes[cluster.leader]
         end_us = world.now_us + 15 * SECOND
@@ -71,6 +82,17 @@ def leader_stays(seed: int, disks: Sequence[Disk] = (SLOW,) * 3, writers: int = 
 @pytest.mark.parametrize("followers", [(FAST, FAST), (Disk.steady(50 * MS), FAST), (FAST,) * 4])
 def test_slow_leader_hands_over_once(followers: tuple[Disk, ...], writers: int, seed: int) -> None:
     slow_leader_hands_over(seed, (SLOW, *followers), writers)
+
+
+@pytest.mark.parametrize("seed", seeds(1, nightly=5))
+def test_leader_hands_over_if_only_its_entries_sync_slowly(seed: int) -> None:
+    slow_leader_hands_over(seed, writers=10, fast_watermark=True)
+
+
+@pytest.mark.parametrize("seed", seeds(1, nightly=5))
+def test_leader_stays_if_entries_sync_slowly_on_all_members(seed: int) -> None:
+    with start_cluster(seed, (SLOW,) * 3, writers=10, fast_watermark=True) as cluster:
+        cluster.world.run(60 * SECOND)
 
 
 @pytest.mark.parametrize("seed", seeds(1, nightly=5))

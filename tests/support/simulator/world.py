@@ -146,6 +146,7 @@ class Node:
         self.clock_offset_us = 0
         self.wall_offset_ms = 0
         self.sync_us = (200, 3_000)  # The minimum and maximum duration of a log sync.
+        self.log_sync_steps = _LOG_SYNC_STEPS  # The steps of the log actor that take that long.
         # If true, the whole node blocks during log syncs that are expected to be fast, as in the
         # real event loop. Otherwise the other actors keep running.
         self.syncs_inline = False
@@ -556,7 +557,7 @@ class World(AdminMixin, Network):
             return
         duration_us = self.random_int(10, 80)
         if runner.synced_file and (steps := node.disk.injector.steps[steps_before:]):
-            count = sum(step in _LOG_SYNC_STEPS for step in steps)
+            count = sum(step in node.log_sync_steps for step in steps)
             duration_us = self._time_syncs(node, LOG, node.disk.sync_us, node.sync_us, count)
             node.stall_us = 0
             for other in node.runners.values() if is_inline else ():
