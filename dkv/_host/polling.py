@@ -5,7 +5,6 @@ POSIX systems use poll(2), because select(2) fails for descriptors above 1023. W
 connections of one client, so clients must not share a `Poll`.
 """
 
-import os
 import select
 import sys
 from collections.abc import Callable
@@ -106,6 +105,8 @@ if sys.platform == "win32":
         return Selector()
 
 else:
+    # A test may replace the functions of `os` with a fake file system, whose pipes `poll` ignores.
+    import posix
 
     class WakePipe:
         """A self-pipe with which other threads interrupt a thread that polls `descriptor`."""
@@ -114,25 +115,25 @@ else:
         _descriptors: tuple[int, ...] = ()
 
         def __init__(self) -> None:
-            self._descriptors = os.pipe()
+            self._descriptors = posix.pipe()
             self.descriptor, self._write_descriptor = self._descriptors
             for descriptor in self._descriptors:
-                os.set_blocking(descriptor, False)
+                posix.set_blocking(descriptor, False)
 
         def wake(self) -> None:
             """Make `descriptor` readable."""
             # If the pipe is full, the polling thread will wake up anyway.
             with suppress(BlockingIOError):
-                os.write(self._write_descriptor, b"\0")
+                posix.write(self._write_descriptor, b"\0")
 
         def clear(self) -> None:
             """Discard pending wakeups."""
             with suppress(BlockingIOError):
-                os.read(self.descriptor, 4_096)
+                posix.read(self.descriptor, 4_096)
 
         def __del__(self) -> None:
             for descriptor in self._descriptors:
-                os.close(descriptor)
+                posix.close(descriptor)
 
     def create_poll(poll_function: Callable[[], Poll]) -> Poll:
         """Return an empty `Poll` that uses the given `POLL_FUNCTION`."""

@@ -7,11 +7,11 @@ and orphaned between two scans.
 
 import os
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
+from dkv._host.clock import monotonic_s
 from dkv._host.parent_death import adopt_orphans
 
 _FIRST_SCAN_DELAY_S = 0.1
@@ -32,7 +32,7 @@ class ProcessTree:
         self._adopts_orphans = adopt_orphans()
         self._excluded_pids: list[int] = []
         self._start_times: dict[int, bytes] = {}  # The result of the last scan, by pid.
-        self._next_scan_s = time.monotonic() + _FIRST_SCAN_DELAY_S
+        self._next_scan_s = monotonic_s() + _FIRST_SCAN_DELAY_S
 
     def exclude_existing(self) -> None:
         """Leave the current descendants, and their future children, out of all later scans."""
@@ -41,7 +41,7 @@ class ProcessTree:
 
     def scan(self) -> list[int]:
         """Return the pids of the descendants, or the last result if processes cannot be listed."""
-        self._next_scan_s = time.monotonic() + _SCAN_INTERVAL_S
+        self._next_scan_s = monotonic_s() + _SCAN_INTERVAL_S
         with suppress(OSError):
             self._start_times = self._find_descendants(_list_processes())
         return list(self._start_times)
@@ -52,7 +52,7 @@ class ProcessTree:
         Args:
             force: Whether to scan even if the last scan was recent.
         """
-        if not self._adopts_orphans and (force or time.monotonic() >= self._next_scan_s):
+        if not self._adopts_orphans and (force or monotonic_s() >= self._next_scan_s):
             self.scan()
 
     def has_orphans(self) -> bool:

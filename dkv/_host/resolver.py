@@ -13,13 +13,13 @@ import _socket
 import codecs
 import os
 import threading
-import time
 from _thread import RLock
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from typing import NamedTuple, TypeVar
 
 from dkv._errors import Misconfigured
+from dkv._host.clock import monotonic_s
 from dkv._host.signals import call_with_signals_blocked
 from dkv._ids import Address, parse_address
 
@@ -60,7 +60,7 @@ class _ForkGuard:
         running = RLock()
         with running:
             with self._gate:
-                self._deadlines_s[running] = time.monotonic() + _MAX_FORK_DELAY_S
+                self._deadlines_s[running] = monotonic_s() + _MAX_FORK_DELAY_S
             try:
                 yield
             finally:
@@ -69,7 +69,7 @@ class _ForkGuard:
     def _pause(self) -> None:
         self._gate.acquire()
         for running, deadline_s in self._deadlines_s.copy().items():
-            running.acquire(timeout=max(deadline_s - time.monotonic(), 0))
+            running.acquire(timeout=max(deadline_s - monotonic_s(), 0))
 
     def _resume(self) -> None:
         self._gate.release()
@@ -310,7 +310,7 @@ class Query:
         self._keep_current = keep_current
         self._fallback_ips = resolver.fallback_ips(address)
         self._result: Resolution | None = None
-        self._deadline_s = time.monotonic() + resolver.timeout_s
+        self._deadline_s = monotonic_s() + resolver.timeout_s
 
     def start(self) -> None:
         """Start the thread."""
@@ -327,7 +327,7 @@ class Query:
     @property
     def result(self) -> Resolution | None:
         """The result, or None while the lookup is running and has not timed out."""
-        if self._result is None and time.monotonic() >= self._deadline_s:
+        if self._result is None and monotonic_s() >= self._deadline_s:
             return self._failure(_LOOKUP_TIMEOUT_ERROR)
         return self._result
 

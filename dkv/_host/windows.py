@@ -1,4 +1,4 @@
-"""The Windows counterparts of file modes, flock(2) and standard streams. Import it only there."""
+"""The Windows counterparts of file modes, flock(2), clocks and streams. Import it only there."""
 
 import ctypes
 import errno
@@ -28,6 +28,15 @@ _REPLACE_RETRIES = 20
 _kernel32 = ctypes.WinDLL("kernel32", use_last_error=True)
 _kernel32.CreateFileW.restype = wintypes.HANDLE
 _advapi32 = ctypes.WinDLL("advapi32", use_last_error=True)
+_counts_per_second = wintypes.LARGE_INTEGER()
+_kernel32.QueryPerformanceFrequency(ctypes.byref(_counts_per_second))
+
+
+def read_performance_counter_us() -> int:
+    """Return microseconds of QueryPerformanceCounter, since an arbitrary start."""
+    count = wintypes.LARGE_INTEGER()
+    _kernel32.QueryPerformanceCounter(ctypes.byref(count))
+    return count.value * 1_000_000 // _counts_per_second.value
 
 
 class _SecurityAttributes(ctypes.Structure):

@@ -4,7 +4,6 @@ A span never contains a request's arguments or result. Error messages can quote 
 is described only by its class and code, and exceptions are not recorded as events.
 """
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
@@ -14,6 +13,7 @@ from opentelemetry.trace import Span, SpanKind, StatusCode
 
 from dkv import __version__
 from dkv._errors import RULES, Code, RequestError
+from dkv._host.clock import now_ns
 from dkv.client._engine.calls import CallSpec
 from dkv.client._engine.grouping import CallResult, DoneCallback
 from dkv.client._engine.node_selector import NodeSelector
@@ -96,7 +96,7 @@ class _TracedPipeline:
             self._first_error = self._first_error or error
             done(response, error)
 
-        self._start_ns = self._start_ns or time.time_ns()
+        self._start_ns = self._start_ns or now_ns()
         size = self._begin(request, count)
         self._call_count += 1
         return size

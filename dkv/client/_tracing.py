@@ -5,11 +5,12 @@ done both, `_spans.py` is not loaded, so merely installing the package costs not
 """
 
 import sys
-import time
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, TypeVar
+
+from dkv._host.clock import monotonic_s
 
 if TYPE_CHECKING:
     from dkv.client._spans import Spans
@@ -31,7 +32,7 @@ def active_spans() -> "Spans | None":
     if _spans is None:
         # Many programs import the API through a library and never set a provider. The lookup is
         # slow, so it is repeated for every call only if the SDK makes a provider likely.
-        if time.monotonic() < _next_lookup_s and _TRACING_SDK not in sys.modules:
+        if monotonic_s() < _next_lookup_s and _TRACING_SDK not in sys.modules:
             return None
         _look_up_provider()
     return _spans if _is_traced.get() else None
@@ -43,7 +44,7 @@ def _look_up_provider() -> None:
     # Another thread may be in the middle of importing the module.
     if api is None or not hasattr(api, "use_span"):
         return
-    _next_lookup_s = time.monotonic() + _PROVIDER_LOOKUP_INTERVAL_S
+    _next_lookup_s = monotonic_s() + _PROVIDER_LOOKUP_INTERVAL_S
     if not isinstance(api.get_tracer_provider(), (api.ProxyTracerProvider, api.NoOpTracerProvider)):
         from dkv.client._spans import Spans
 

@@ -5,7 +5,6 @@ of the event loop, and that of the consensus actor by committing every proposal 
 """
 
 import os
-import time
 from collections import deque
 from typing import Any, NamedTuple
 
@@ -14,6 +13,7 @@ from msgspec.structs import replace
 
 from dkv import __version__
 from dkv._errors import Code
+from dkv._host.clock import monotonic_us, now_ms
 from dkv._ids import NONCE_BYTES, ClusterSeed
 from dkv._limits import MAX_LEASE_TTL_MS, RequestLimits
 from dkv._packing import pack
@@ -110,7 +110,7 @@ class MemoryNode:
         }
         self.cluster_time_ms = 0
         self._last_index = 0
-        self._started_ns = time.monotonic_ns()
+        self._started_us = monotonic_us()
         self.replies: deque[ReplyFrame] = deque()
         # Undelivered messages from the actors, as pairs of recipient and message.
         self._messages: deque[tuple[Any, Any]] = deque()
@@ -201,7 +201,7 @@ class MemoryNode:
             self.run()
 
     def _status(self) -> NodeStatus:
-        uptime_us = (time.monotonic_ns() - self._started_ns) // 1_000
+        uptime_us = monotonic_us() - self._started_us
         return NodeStatus(
             node=ProcessStatus(name=_NAME, pid=os.getpid(), uptime_us=uptime_us),
             gateway=self._gateway.status(),
@@ -245,4 +245,4 @@ class MemoryNode:
 
 
 def _now() -> Instant:
-    return Instant(time.monotonic_ns() // 1_000, time.time_ns() // 1_000_000)
+    return Instant(monotonic_us(), now_ms())

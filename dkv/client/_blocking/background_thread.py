@@ -17,6 +17,7 @@ from functools import partial
 from typing import Generic, TypeVar, TypeVarTuple
 
 from dkv._errors import Code, Misconfigured, Rejected
+from dkv._host.clock import monotonic_s
 from dkv._host.polling import MAX_SLEEP_S, POLL_FUNCTION, WakePipe, create_selector
 from dkv._host.process_identity import current_process
 from dkv.client._async_client import AsyncClient
@@ -197,6 +198,13 @@ class BackgroundRunner:
                 thread.finished.wait()
 
 
+class _RealTimeLoop(asyncio.SelectorEventLoop):
+    """An event loop whose timers keep running while an application's test freezes the time."""
+
+    def time(self) -> float:
+        return monotonic_s()
+
+
 class _LoopThread:
     """Runs an event loop until `stopping` is set or the owner is garbage collected."""
 
@@ -207,7 +215,7 @@ class _LoopThread:
         self.stopping = asyncio.Event()
         self.finished = SharedEvent()
         self.id = 0
-        self.loop = asyncio.SelectorEventLoop(create_selector(unpatched("select", POLL_FUNCTION)))
+        self.loop = _RealTimeLoop(create_selector(unpatched("select", POLL_FUNCTION)))
         self._callbacks: deque[Callable[[], None]] = deque()
         # Only the loop holds a strong reference to the pipe, so the pipe is closed with the loop.
         pipe = open_pipe(WakePipe)

@@ -17,13 +17,13 @@ import _queue
 import select
 import sys
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from dkv._host.clock import monotonic_s
 from dkv._host.polling import MAX_SLEEP_S, MIN_SLEEP_S, POLL_FUNCTION
 from dkv._host.process_identity import current_process
 
@@ -170,13 +170,13 @@ class SharedEvent(_Event):
 
     def wait(self, timeout: float | None = None) -> bool:
         """Block until the event is set. Return False if `timeout` seconds pass first."""
-        deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+        deadline = monotonic_s() + (float("inf") if timeout is None else timeout)
         set_count = self._set_count
         wakeup = Wakeup()
         self._waiters.append(wakeup)
         try:
             while not self.is_set() and self._set_count == set_count:
-                if (remaining := deadline - time.monotonic()) <= 0:
+                if (remaining := deadline - monotonic_s()) <= 0:
                     return False
                 wakeup.sleep(min(remaining, MAX_SLEEP_S))
             return True

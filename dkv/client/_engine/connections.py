@@ -6,7 +6,6 @@ abandons them without closing them.
 
 import errno
 import os
-import time
 import warnings
 import weakref
 from collections.abc import Callable
@@ -15,6 +14,7 @@ from typing import TypeVar
 import zmq
 from zmq.utils import z85
 
+from dkv._host.clock import now_s
 from dkv._host.process_identity import current_process
 from dkv._host.resolver import Resolver
 from dkv._security.certificate import Certificate
@@ -97,7 +97,7 @@ class NodeSockets(dict[int, NodeSocket]):
         connection = self[endpoint]
         key = z85.decode(connection.server_key)
         try:
-            self.presented.add(self._files.trust.verify_server(text, key, int(time.time())))
+            self.presented.add(self._files.trust.verify_server(text, key, int(now_s())))
         except CertificateError as error:
             message = f"node {connection.address}: {error}"
             raise CertificateError(message, error.code) from error
@@ -108,7 +108,7 @@ class NodeSockets(dict[int, NodeSocket]):
         Returns:
             The new certificate, or None if the files are unchanged or invalid.
         """
-        credentials = self._files and self._files.reload_if_changed(int(time.time()))
+        credentials = self._files and self._files.reload_if_changed(int(now_s()))
         if not credentials or credentials.keys is None:
             return None
         self._credentials = credentials.keys

@@ -14,7 +14,6 @@ Endpoints that the application has configured are never removed. A discovered en
 when its address is no longer in the member list and connecting to it fails.
 """
 
-import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from copy import copy
@@ -24,7 +23,7 @@ from typing import Any
 import zmq
 
 from dkv._errors import Code, Misconfigured, Rejected
-from dkv._host.clock import WallClock, memory_cluster_clocks
+from dkv._host.clock import WallClock, memory_cluster_clocks, monotonic_us, now_s
 from dkv._host.variables import read_variable
 from dkv._ids import parse_address, split_addresses
 from dkv._limits import MAX_MEMBERS, MAX_VALUE_BYTES, MS, NEVER_US, SECOND
@@ -48,11 +47,6 @@ _CLOSE_TIMEOUT_US = 500 * MS
 # How often the credential files are checked for changes.
 _RELOAD_INTERVAL_US = 5 * SECOND
 _CLOSED = "the client is closed; create a new one"
-
-
-def _now_us() -> int:
-    # On Windows before Python 3.13, `time.monotonic` advances only every 16 ms.
-    return time.perf_counter_ns() // 1_000
 
 
 def closed_error() -> Rejected:
@@ -124,7 +118,7 @@ class Engine:
         # A certificate with the role "node" only permits the request to join the cluster. Members
         # log a warning for any other request.
         self._may_list_members = "node" not in roles
-        self._files.load(int(time.time()))
+        self._files.load(int(now_s()))
         addresses = addresses or list(self._files.endpoints)
         if not addresses:
             raise Misconfigured(
@@ -136,7 +130,7 @@ class Engine:
         self.is_closed = False
         self._user = b""  # Set by `act_for`.
         self._last_call_us = 0
-        self.monitor = ConnectionMonitor(_now_us)
+        self.monitor = ConnectionMonitor(monotonic_us)
         self._reset_state()
 
     def __copy__(self) -> "Engine":
@@ -164,7 +158,7 @@ class Engine:
             password_id: If set, the node rejects calls once the user's password has changed.
         """
         self._user = pack(name) + pack(serial) + pack(password_id)
-        self.monitor = ConnectionMonitor(_now_us)
+        self.monitor = ConnectionMonitor(monotonic_us)
         self._reset_state()
 
     def __reduce__(self) -> str:
@@ -202,7 +196,7 @@ class Engine:
         self.retries.reload_certificate()
         if self._files.certificate is not None:
             self._reload_at_us = self.retries.now_us + _RELOAD_INTERVAL_US
-            warn_about_expiry(self._files.certificate, self.monitor, int(time.time()))
+            warn_about_expiry(self._files.certificate, self.monitor, int(now_s()))
 
     def _connect(self, endpoint_id: int, address: str) -> None:
         self.connections.connect(endpoint_id, address).maintain(self.retries.now_us)
@@ -211,7 +205,7 @@ class Engine:
     @property
     def wall_clock(self) -> WallClock:
         """The system's clock, unless the cluster is a `MemoryCluster` of this process."""
-        return memory_cluster_clocks.get(self._addresses[0]) or WallClock(time.time)
+        return memory_cluster_clocks.get(self._addresses[0]) or WallClock(now_s)
 
     def fail(self, reason: str) -> None:
         """Fail all pending calls and close the sockets. The next call reconnects."""
@@ -232,7 +226,7 @@ class Engine:
 
     def close_session(self, done: DoneCallback) -> None:
         """Start closing the session. `done` is called within half a second; then call `release`."""
-        self.retries.now_us = _now_us()
+        self.retries.now_us = monotonic_us()
         if not self.connections or not self.retries.close_session(done, _CLOSE_TIMEOUT_US):
             done(None, None)
 
@@ -244,7 +238,7 @@ class Engine:
     # -- calls -----------------------------------------------------------------------------------
     def call(self, request: CallSpec[Any], timeout_s: float, done: DoneCallback) -> Call:
         """Create a call to pass to `begin`. Unlike the other methods, this one is thread-safe."""
-        now_us = _now_us()
+        now_us = monotonic_us()
         self._last_call_us = now_us
         timeout_us = int((request.timeout or timeout_s) * 1_000_000)
         return Call(
@@ -277,7 +271,7 @@ class Engine:
 
     def cancel(self, call: Call) -> None:
         """Cancel a call. If it was already sent, it may still be executed."""
-        self.retries.now_us = _now_us()
+        self.retries.now_us = monotonic_us()
         self.retries.cancel(call)
 
     # -- for the driver --------------------------------------------------------------------------
@@ -287,7 +281,7 @@ class Engine:
             self._check_credentials()
         # A server certificate may be renewed at any time after it was presented, so warn only now.
         while self.connections.presented:
-            warn_about_expiry(self.connections.presented.pop(), self.monitor, int(time.time()))
+            warn_about_expiry(self.connections.presented.pop(), self.monitor, int(now_s()))
         for endpoint_id in self.retries.flush():
             # Sending may clear the socket's edge-triggered read signal, so check for replies.
             self.read(endpoint_id)
@@ -296,7 +290,7 @@ class Engine:
         """Read all replies from the socket of this connection, if it still exists."""
         retries = self.retries
         connection = self.connections.get(endpoint_id)
-        retries.now_us = _now_us()
+        retries.now_us = monotonic_us()
         if connection is not None:
             for frame in connection.replies():
                 retries.received(endpoint_id, frame)
@@ -320,7 +314,7 @@ class Engine:
 
     def run_timers(self) -> None:
         """Handle the call timers and reconnects that are due, and update the endpoints."""
-        now_us = _now_us()
+        now_us = monotonic_us()
         self.retries.now_us = now_us
         if self._reload_at_us <= now_us:
             self._check_credentials()
@@ -376,7 +370,7 @@ class Engine:
 
     def time_until(self, wake_us: int) -> int:
         """Return the time until `wake_us`, in microseconds."""
-        return max(wake_us - _now_us(), 0)
+        return max(wake_us - monotonic_us(), 0)
 
 
 def _valid_addresses(addresses: Iterable[str]) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """The JSON record that a task's replicas share. Every write is a compare-and-swap."""
 
 from datetime import datetime
-from typing import Annotated, Literal, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta, Struct
@@ -15,7 +15,14 @@ from dkv.recipes._base import to_text
 RUN_LOCK = b".running"
 START_LOCK = b".starting"
 
-_Time = Annotated[datetime, Meta(tz=True)]
+# A test may replace `datetime` with a subclass, even before this module is imported. msgspec
+# decodes only to the original class, and encodes a subclass only through a hook.
+if TYPE_CHECKING:
+    _Datetime = datetime
+else:
+    _Datetime = next(base for base in datetime.__mro__ if base.__module__ == "datetime")
+_ENCODER = msgspec.json.Encoder(enc_hook=_Datetime.isoformat)
+_Time = Annotated[_Datetime, Meta(tz=True)]
 # An attempt is "released" if its replica has given the claim back without calling the function.
 RunOutcome = Literal["running", "succeeded", "failed", "interrupted", "released"]
 
@@ -127,7 +134,7 @@ class RecordStore:
     async def write(self, record: Record, stored: StoredRecord, *conditions: Compare) -> bool:
         """Replace what was read, and return False if it has changed or a condition is false."""
         is_unchanged = If.mod_revision(self._key) == stored.mod_revision
-        put = Do.put(self._key, msgspec.json.encode(record))
+        put = Do.put(self._key, _ENCODER.encode(record))
         return bool(await self._kv.txn([is_unchanged, *conditions], [put]))
 
     async def finish(self, attempt: Attempt, before_claim: StoredRecord) -> None:

@@ -1,0 +1,113 @@
+"""An application's tests that fake the time or the file system, each in a process of its own."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import dkv
+from tests.support.waiting import WAIT_TIMEOUT_S
+
+GUIDE = Path(__file__).parents[4] / "docs/testing.md"
+CONFTEST = """
+import freezegun, pyfakefs.fake_filesystem_unittest, pytest
+
+@pytest.fixture(autouse=True)
+def tool():
+    with {}:
+        yield
+"""
+FREEZE = 'import freezegun; (freeze := freezegun.freeze_time("2024-03-01")).start()\n'
+SETUP = """
+import queue, pytest
+from dkv import Unavailable
+from dkv.recipes import Cache, ScheduledTask
+from dkv.testing import MemoryCluster
+
+cluster = MemoryCluster()
+kv = cluster.client(timeout=60)
+config = Cache(kv, "config/").start()
+permit = kv.lock("job", ttl=600).acquire()
+"""
+TIMEOUTS = """
+assert 500 < permit.remaining <= 600
+assert not permit.lost.wait(0.05)
+assert not cluster.client(timeout=60).lock("job").acquire(timeout=0.05)
+cluster.lose_responses(2)
+assert kv.add("config/count") == 1
+config.sync()
+assert config["count"] == b"1"
+cluster.disconnect(kv)
+with pytest.raises(Unavailable):
+    kv.get("greeting", timeout=0.05)
+cluster.close()
+"""
+SCHEDULE = """
+runs = queue.SimpleQueue()
+with ScheduledTask(kv, "report", runs.put, cron="0 4 * * *", timezone="Asia/Tokyo"):
+    cluster.advance(86_400)
+    assert runs.get().due.isoformat() == "2024-03-02T04:00:00+09:00"
+assert kv.get("report").json()["next_due"] == "2024-03-02T19:00:00Z"
+freeze.stop()
+with ScheduledTask(kv, "report", runs.put, cron="0 4 * * *", timezone="Asia/Tokyo"):
+    assert runs.get().due.year > 2024
+cluster.close()
+"""
+
+
+def run_python(*arguments: str, directory: Path | None = None) -> str:
+    result = subprocess.run(
+        [sys.executable, *arguments],
+        cwd=directory,
+        capture_output=True,
+        text=True,
+        timeout=2 * WAIT_TIMEOUT_S,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    "program",
+    [
+        pytest.param(FREEZE + SETUP + TIMEOUTS, id="timeouts, frozen before the import"),
+        pytest.param(SETUP + FREEZE + TIMEOUTS, id="timeouts, frozen while running"),
+        pytest.param(FREEZE + SETUP + SCHEDULE, id="schedule, frozen before the import"),
+        pytest.param(
+            "import dkv.recipes\n" + FREEZE + SETUP + SCHEDULE, id="schedule, frozen after it"
+        ),
+    ],
+)
+def test_under_freezegun(program: str) -> None:
+    run_python("-c", program)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    "tool",
+    [
+        pytest.param('freezegun.freeze_time("2024-03-01")', id="frozen"),
+        pytest.param('freezegun.freeze_time("2024-03-01", tick=True)', id="ticking"),
+        pytest.param("pyfakefs.fake_filesystem_unittest.Patcher()", id="pyfakefs"),
+    ],
+)
+def test_examples_of_the_guide_pass(tool: str, tmp_path: Path) -> None:
+    guide = GUIDE.read_text("utf-8")
+    for name, code in re.findall(r"```python\n# (test_\w+\.py)\n(.*?)```", guide, re.DOTALL):
+        (tmp_path / name).write_text(code)
+    (tmp_path / "conftest.py").write_text(CONFTEST.format(tool))
+    output = run_python("-m", "pytest", "-p", "dkv.pytest_plugin", directory=tmp_path)
+    assert f" {guide.count('def test_')} passed" in output
+
+
+def test_library_reads_the_clocks_in_one_module() -> None:
+    root = Path(dkv.__file__).parent
+    reading = re.compile(
+        r"\btime\.(time|monotonic|perf_counter|clock_gettime)|datetime\.(utc)?now|from time import"
+    )
+    readers = [path for path in root.rglob("*.py") if reading.search(path.read_text("utf-8"))]
+    assert sorted(readers) == [root / "_host/clock.py"]
