@@ -2,21 +2,29 @@
 
     celery --app shop beat --scheduler dkv.celery:Scheduler
 
-Each entry of `beat_schedule` becomes a `ScheduledTask`, whose function sends the entry's task to
-the broker. docs/reference/recipes.md lists the settings, and the differences from plain beat.
+Each entry of `beat_schedule` becomes a scheduled task, whose function sends the entry's task to
+the broker. The tasks run on the client's background thread, and take turns to use one more thread
+that sends. docs/reference/recipes.md lists the settings, and the differences from plain beat.
 """
 
+import asyncio
 import logging
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+import signal
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
 from celery import beat, schedules
 
-from dkv.client import Client, Invalid, Misconfigured
-from dkv.recipes import ScheduledRun, ScheduledTask
+from dkv import lowlevel
+from dkv.client import AsyncClient, Client, Invalid, Misconfigured
+from dkv.client._concurrency.gevent_compat import SharedEvent
+from dkv.recipes import AsyncScheduledRun, AsyncScheduledTask
 from dkv.recipes._base import check_count
+from dkv.recipes._blocking import run_into_future
 
 __all__ = ["Scheduler"]
 
@@ -24,6 +32,9 @@ _logger = logging.getLogger(__name__)
 
 # With 5 s between the attempts, this outlasts a broker that is down for more than an hour.
 _DEFAULT_MAX_ATTEMPTS = 1_000
+# How long a shutdown waits for the broker. Docker kills a container after 10 s.
+_SHUTDOWN_TIMEOUT_S = 5.0
+_WARNING_INTERVAL_S = 60.0
 _ADVICE = "use a simpler crontab, and let the task decide whether there is work"
 # The number of values that each field of a `crontab` can have, in cron's order.
 _FIELD_SIZES = {"minute": 60, "hour": 24, "day_of_month": 31, "month_of_year": 12, "day_of_week": 7}
@@ -39,8 +50,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     max_interval = 5
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._tasks: list[ScheduledTask] | None = None
+        self._tasks: list[AsyncScheduledTask] | None = None
         self._resources = ExitStack()
+        # For each entry, the due time of the last run that went through `apply_entry`.
+        self._applied_runs: dict[str, float] = {}
+        self._send_error: Exception | None = None
         super().__init__(*args, **kwargs)
         self._prefix = _read_prefix(self.app.conf)
 
@@ -60,45 +74,63 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def tick(self) -> float:
         """Start the tasks at the first call, when the handlers of `beat_init` have run.
 
+        Later calls wait for `max_interval` seconds, or until a signal tells beat to stop.
+
         Returns:
-            The seconds until the next call.
+            The seconds until the next call, which are 0.
 
         Raises:
             Misconfigured: No cluster is configured, or entries have unsupported schedules.
             Exception: The error that has stopped a task. Beat then exits, instead of idling.
         """
-        if self._tasks is None:
-            self._tasks = self._start_tasks()
+        with _defer_signals() as signalled:
+            if self._tasks is None:
+                self._tasks = self._start_tasks()
+            else:
+                signalled.wait(self.max_interval)
         for task in self._tasks:
             if task.error:
                 raise task.error
-        return self.max_interval
+        return 0
 
     def close(self) -> None:
-        """Wait for the tasks that are being sent, record their outcomes, and disconnect."""
-        self._resources.pop_all().close()
+        """Give a send five seconds to finish, record its outcome, and disconnect."""
+        with _defer_signals():
+            self._resources.close()
         super().close()
 
-    def _start_tasks(self) -> list[ScheduledTask]:
-        # Beat's signal handler calls `close`, which must not find the client in the midst of this.
+    def apply_async(self, *args: Any, **kwargs: Any) -> Any:
+        """Send an entry's task as plain beat does, and keep the error that `apply_entry` hides."""
+        try:
+            return super().apply_async(*args, **kwargs)
+        except Exception as error:
+            self._send_error = error
+            raise
+
+    def _start_tasks(self) -> list[AsyncScheduledTask]:
         with ExitStack() as stack:
-            tasks = self._create_tasks(stack.enter_context(Client()))
-            stack.callback(_close_together, tasks)
+            background = lowlevel.background_runner(stack.enter_context(Client()))
+            sender = _Sender(background)
+            stack.callback(sender.close)
+            tasks = self._create_tasks(background.kv, sender)
+            stack.callback(background.run_cleanup, partial(_close_tasks, tasks, sender))
             for task in tasks:
-                task.start(wait=False)
+                background.run(partial(task.start, wait=False))
             self._resources = stack.pop_all()
         return tasks
 
-    def _create_tasks(self, kv: Client) -> list[ScheduledTask]:
+    def _create_tasks(self, kv: AsyncClient, sender: "_Sender") -> list[AsyncScheduledTask]:
         max_attempts = _read_setting(self.app.conf, "beat_dkv_max_attempts", _DEFAULT_MAX_ATTEMPTS)
         check_count("beat_dkv_max_attempts", max_attempts)
         tasks = []
         refusals = []
         for name, entry in self.schedule.items():
-            send = partial(self._send, entry)
+            send = partial(sender.send, name, partial(self._send, entry))
             try:
                 options = self._translate(entry.schedule) | {"max_attempts": max_attempts}
-                tasks.append(ScheduledTask(kv, f"{self._prefix}{name}", send, **options))
+                task = AsyncScheduledTask(kv, f"{self._prefix}{name}", send, **options)
+                task._share_slot(sender.slot)
+                tasks.append(task)
             except (Invalid, Misconfigured) as error:
                 refusals.append(f"\n  {name!r}: {error}")
         if refusals:
@@ -106,7 +138,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         return tasks
 
     def _translate(self, schedule: Any) -> dict[str, Any]:
-        """Return the options of `ScheduledTask` for one of Celery's schedules."""
+        """Return the options of a scheduled task for one of Celery's schedules."""
         # A subclass may have other due times.
         if type(schedule) is schedules.schedule:
             return {"every": schedule.seconds}
@@ -120,11 +152,111 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             raise Misconfigured("this host's time zone has no name; set Celery's `timezone`")
         return {"cron": _to_cron(schedule), "timezone": timezone, "max_delay": deadline_s}
 
-    def _send(self, entry: Any, _run: ScheduledRun) -> None:
-        self.app.set_current()  # Each run has a new thread, and `current_app` is per thread.
-        _logger.info("Sending due task %s (%s)", entry.name, entry.task)
-        # Unlike `apply_entry`, this raises if the broker is down, so that the run is retried.
-        self.apply_async(entry, advance=False)
+    def _send(self, entry: Any, due_s: float) -> None:
+        """Send an entry's task on the sender's thread. Raise if that fails, so it is retried."""
+        self.app.set_current()  # `current_app` is per thread.
+        self._send_error = None
+        if self._applied_runs.get(entry.name) == due_s:
+            self.apply_async(entry, advance=False)
+        else:
+            # Monitoring tools wrap `apply_entry`, and take each call for a new run.
+            self._applied_runs[entry.name] = due_s
+            self.apply_entry(entry)
+        if self._send_error:
+            raise self._send_error
+
+
+class _Sender:
+    """The thread that uses the broker, or under gevent a greenlet.
+
+    There is only one, because Celery opens connections for each thread that sends. Unlike an
+    executor's thread, it does not keep the process from exiting if the broker never replies.
+
+    Attributes:
+        slot: A task holds this from before its claim until `send` has ended.
+    """
+
+    def __init__(self, background: lowlevel.BackgroundRunner) -> None:
+        self.slot = asyncio.Lock()
+        self._jobs: deque[Callable[[], None]] = deque()
+        self._wakeup = background.create_event()
+        self._is_closed = False
+        self._result: asyncio.Future[None] | None = None
+        background.callback_starter(daemon=True)(self._serve)
+
+    async def send(
+        self, name: str, function: Callable[[float], None], run: AsyncScheduledRun
+    ) -> None:
+        """Call `function` with the run's Unix due time, and wait until it ends or is abandoned."""
+        result = self._result = asyncio.get_running_loop().create_future()
+        self._jobs.append(partial(run_into_future, partial(function, run.due.timestamp()), result))
+        self._wakeup.set()
+        while not result.done():
+            # A lost lease cancels this, but the thread stays busy, and its send may still succeed.
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([result], timeout=_WARNING_INTERVAL_S)
+                if not result.done():
+                    _logger.warning(
+                        "sending %r still waits for the broker, and this beat sends no other task "
+                        "meanwhile; check the broker, or restart this beat",
+                        name,
+                    )
+        result.result()
+
+    def abandon(self) -> None:
+        """Stop waiting for a send that is in progress. Its attempt then counts as interrupted."""
+        if self._result:
+            self._result.cancel()
+
+    def close(self) -> None:
+        """Let the thread end, without waiting for it."""
+        self._is_closed = True
+        self._wakeup.set()
+
+    def _serve(self) -> None:
+        while not self._is_closed:
+            self._wakeup.wait()
+            self._wakeup.clear()
+            while self._jobs:
+                self._jobs.popleft()()
+
+
+async def _close_tasks(tasks: list[AsyncScheduledTask], sender: _Sender) -> None:
+    """Close all tasks at once, so that none takes over the slot of one that has stopped."""
+    timer = asyncio.get_running_loop().call_later(_SHUTDOWN_TIMEOUT_S, sender.abandon)
+    await asyncio.gather(*(task.close() for task in tasks))
+    timer.cancel()
+
+
+@contextmanager
+def _defer_signals() -> Iterator[threading.Event]:
+    """Deliver SIGTERM and SIGINT only after the block, and yield an event that they set.
+
+    Celery's handler calls `close`, which must wait. But under gevent, a handler can run in the hub,
+    which cannot wait, or in the greenlet that it would wait for. And the beat of `worker --beat`
+    dies at once of a second signal, which it gets when systemd signals the worker too.
+    """
+    signalled = SharedEvent()
+    pending: dict[int, None] = {}
+
+    def defer(signum: int, _frame: object) -> None:
+        pending[signum] = None
+        signalled.set()
+
+    # Only the main thread has handlers, and Python could not restore one that C code has set.
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    handlers = {
+        signum: signal.signal(signum, defer)
+        for signum in (signal.SIGTERM, signal.SIGINT)
+        if is_main_thread and signal.getsignal(signum) is not None
+    }
+    try:
+        yield signalled
+    finally:
+        for signum, handler in handlers.items():
+            signal.signal(signum, handler)
+        for number in pending:
+            signal.raise_signal(number)
 
 
 def _read_setting(settings: Any, name: str, default: Any = None) -> Any:
@@ -156,9 +288,3 @@ def _to_cron(crontab: Any) -> str:
     if "*" not in (fields["day_of_month"], fields["day_of_week"]):
         raise Misconfigured(f"the crontab restricts both kinds of day; {_ADVICE}")
     return " ".join(fields.values())
-
-
-def _close_together(tasks: list[ScheduledTask]) -> None:
-    """Close all tasks at once, because each takes seconds if the broker or dkv is down."""
-    with ThreadPoolExecutor(max(len(tasks), 1)) as threads:
-        list(threads.map(ScheduledTask.close, tasks))

@@ -43,7 +43,7 @@ def print_rows(
     columns: Sequence[str],
     to_cells: Callable[[JsonObject], JsonObject] = lambda row: row,
     *,
-    wrap: bool = False,
+    fit: bool = False,
 ) -> None:
     """Print a list of results.
 
@@ -52,7 +52,8 @@ def print_rows(
         rows: The results. json and jsonl print all their fields.
         columns: The columns of the table and raw formats.
         to_cells: Converts a row to human-readable cells, keyed by column.
-        wrap: On a narrow terminal, wrap the widest columns instead of truncating the last.
+        fit: On a narrow terminal, truncate the last column down to its heading, and then wrap
+            the widest ones.
     """
     if output_format == "json":
         click.echo(dump_json(list(rows), indent=2))
@@ -62,23 +63,28 @@ def print_rows(
     elif output_format == "raw":
         for cells in map(to_cells, rows):
             write_raw(b"\t".join(_encode_raw_cell(cells[column]) for column in columns) + b"\n")
-    elif wrap and sys.stdout.isatty():
-        _print_wrapped_table(columns, map(to_cells, rows))
+    elif fit and sys.stdout.isatty():
+        _print_fitted_table(columns, map(to_cells, rows))
     else:
         Table(columns).add([to_cells(row) for row in rows])
 
 
-def _print_wrapped_table(columns: Sequence[str], rows: Iterable[JsonObject]) -> None:
+def _print_fitted_table(columns: Sequence[str], rows: Iterable[JsonObject]) -> None:
     import rich.console
     import rich.table
+    from rich.cells import cell_len
 
     console = rich.console.Console(markup=False, emoji=False, highlight=False)
+    headings = [_format_heading(column) for column in columns]
     lines = [[_format_cell(row[column]) for column in columns] for row in rows]
+    widths = [max(map(cell_len, cells)) for cells in zip(headings, *lines, strict=True)]
+    room = console.width - sum(width + len("  ") for width in widths[:-1])
     table = rich.table.Table(box=None, pad_edge=False)
-    for column in columns:
-        table.add_column(_format_heading(column), overflow="fold")
+    for heading in headings[:-1]:
+        table.add_column(heading, overflow="fold")
     # People copy names from the first column, so keep them whole if that leaves enough room.
-    table.columns[0].no_wrap = all(len(cells[0]) <= console.width // 2 for cells in lines)
+    table.columns[0].no_wrap = widths[0] <= console.width // 2
+    table.add_column(headings[-1], no_wrap=True, max_width=max(room, len(headings[-1])))
     for cells in lines:
         table.add_row(*cells)
     console.print(table)

@@ -73,13 +73,14 @@ def in_thread(
 
     def start(*args: object) -> asyncio.Future[T]:
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        start_callback(partial(_run_into_future, partial(function, *args), future))
+        start_callback(partial(run_into_future, partial(function, *args), future))
         return future
 
     return start
 
 
-def _run_into_future(function: Callable[[], Any], future: asyncio.Future[Any]) -> None:
+def run_into_future(function: Callable[[], Any], future: asyncio.Future[Any]) -> None:
+    """Call a function, and pass its outcome to a future of another thread's event loop."""
     try:
         resolve = partial(future.set_result, function())
     except BaseException as error:

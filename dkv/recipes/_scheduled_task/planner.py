@@ -41,10 +41,13 @@ class Planner:
             return record.next_due
         return ended_at + timedelta(seconds=self.retry_delay_s)
 
-    def advance(self, record: Record, now: datetime, host: str, token: int) -> Record:
+    def advance(
+        self, record: Record, now: datetime, host: str, token: int, waited: timedelta
+    ) -> Record:
         """Return the next record. If its last run is "running", it is the caller's claim.
 
-        The caller must hold the lock, and `wake_time` must have come.
+        The caller must hold the lock, and `wake_time` must have come. `waited` is how long it has
+        waited for its slot, which does not count as a delay.
         """
         if record.last_run and record.last_run.outcome == "running":
             # Its replica no longer holds the lock, and has recorded no outcome.
@@ -57,15 +60,15 @@ class Planner:
                 first_missed = last.due
             elif now < record.next_due:
                 retry = Attempt(last.due, number, host, token, "running", now)
-                return replace(record, last_run=retry)
+                return record.with_claim(retry)
         due = self.schedule.latest(first_missed, now)
-        if (now - due).total_seconds() > self.max_delay_s:
+        if (now - waited - due).total_seconds() > self.max_delay_s:
             return self._with_next_due(replace(record, skipped=SkippedRuns(first_missed, due)))
         if due > first_missed:
             last_missed = self.schedule.latest(first_missed, due - timedelta.resolution)
             record = replace(record, skipped=SkippedRuns(first_missed, last_missed))
         claim = Attempt(due, 1, host, token, "running", now)
-        return self._with_next_due(replace(record, last_run=claim))
+        return self._with_next_due(record.with_claim(claim))
 
     def _unfinished_attempt(self, record: Record) -> Attempt | None:
         """Return the last attempt, if its run may still get another."""

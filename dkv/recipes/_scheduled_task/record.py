@@ -75,6 +75,9 @@ class Record(Struct, frozen=True, omit_defaults=True):
         next_due: The next run of that schedule. Only monitoring reads it.
         last_run: The latest attempt. Its due time never decreases.
         skipped: The latest span of skipped runs.
+        previous_failure: The latest attempt before `last_run` that has failed or was interrupted,
+            unless one has succeeded since. Only monitoring reads it, and a replica before 1.2.1
+            drops it.
     """
 
     schedule: str
@@ -82,6 +85,7 @@ class Record(Struct, frozen=True, omit_defaults=True):
     next_due: _Time
     last_run: Attempt | None = None
     skipped: SkippedRuns | None = None
+    previous_failure: Attempt | None = None
 
     @property
     def handled_until(self) -> datetime:
@@ -91,6 +95,19 @@ class Record(Struct, frozen=True, omit_defaults=True):
             self.last_run.due if self.last_run else self.since,
             self.skipped.last if self.skipped else self.since,
         )
+
+    def with_claim(self, claim: Attempt) -> "Record":
+        """Return the record with a new attempt, which must not hide that the last one failed."""
+        last = self.last_run
+        if last and last.outcome in ("failed", "interrupted"):
+            return replace(self, last_run=claim, previous_failure=last)
+        return replace(self, last_run=claim)
+
+    def with_outcome(self, attempt: Attempt) -> "Record":
+        """Return the record with the outcome of its last attempt."""
+        if attempt.outcome == "succeeded":
+            return replace(self, last_run=attempt, previous_failure=None)
+        return replace(self, last_run=attempt)
 
 
 def parse_record(value: bytes) -> Record | None:
@@ -143,7 +160,7 @@ class RecordStore:
             if record.last_run == attempt:
                 return
             if record.last_run and record.last_run.has_same_claim(attempt):
-                record = replace(record, last_run=attempt)
+                record = record.with_outcome(attempt)
             elif stored.mod_revision != before_claim.mod_revision:
                 return
             # If the claim is still on its way, writing the same record again makes it fail.

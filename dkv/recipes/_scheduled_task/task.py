@@ -7,7 +7,7 @@ cannot interrupt it between a claim and its outcome.
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -125,10 +125,20 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         self._ttl = ttl
         self._shutdown_timeout = shutdown_timeout
         self._pause = RetryPause(kv, f"run {self._description}")
+        self._slot: asyncio.Lock | None = None
         self._reset_state()
+
+    def _share_slot(self, slot: asyncio.Lock) -> None:
+        """Call the function only while no other task with this slot calls its own.
+
+        A task waits for the slot before it tries its lock. So the wait costs the run no attempt,
+        and leaves it to any replica that is free. It does not count towards `max_delay` either.
+        """
+        self._slot = slot
 
     def _reset_state(self) -> None:
         self._is_stopping = False
+        self._held_slot = ExitStack()  # Closing this frees the slot, if the task holds it.
         self._call: asyncio.Task[Attempt] | None = None
         # From when the schedule applies, if the record turns out to be missing or to have another.
         self._checked_at = self._now()
@@ -185,8 +195,19 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         if now < (wake_time := self._planner.wake_time(record, now)):
             self._pause.record_success()
             await lowlevel.sleep_until(self._kv, wake_time.timestamp())
-        else:
-            await self._compete(RUN_LOCK, stored, partial(self._advance, stored, record))
+            return
+        with self._held_slot:
+            waited = await self._take_slot()
+            await self._compete(RUN_LOCK, stored, partial(self._advance, stored, record, waited))
+
+    async def _take_slot(self) -> timedelta:
+        """Wait for the slot, if the task shares one, and return how long that took."""
+        if self._slot is None:
+            return timedelta()
+        asked_at = self._now()
+        await self._slot.acquire()
+        self._held_slot.callback(self._slot.release)
+        return self._now() - asked_at
 
     async def _compete(self, lock_name: bytes, stored: StoredRecord, work: _Turn) -> None:
         """Take a turn if the lock is free, or else wait until its holder has finished."""
@@ -200,6 +221,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         except asyncio.CancelledError:
             await self._end_turn(turn)
             raise
+        self._held_slot.close()
         if turn.result():
             return
         if holder := await lock.leader():
@@ -269,13 +291,18 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
             )
 
     async def _advance(
-        self, stored: StoredRecord, record: Record, permit: AsyncLeaderPermit, now: datetime
+        self,
+        stored: StoredRecord,
+        record: Record,
+        waited: timedelta,
+        permit: AsyncLeaderPermit,
+        now: datetime,
     ) -> None:
         """Write the next record, and make the attempt that it claims, if any."""
         if now < self._planner.wake_time(record, now):  # The clock has stepped back.
             return
         host = lowlevel.default_lock_value(self._kv)
-        updated = self._planner.advance(record, now, host, permit.token)
+        updated = self._planner.advance(record, now, host, permit.token, waited)
         last = updated.last_run
         claim = last if last and last.outcome == "running" else None
         try:
@@ -335,6 +362,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
             loss.cancel()
             warning.cancel()
             await self._stop_function(call)
+        self._held_slot.close()  # The next task need not wait until the outcome is recorded.
         # The wall clock was checked only at the start.
         duration = timedelta(seconds=lowlevel.current_time(self._kv) - started_s)
         ended = replace(claim, outcome="released") if call.cancelled() else call.result()

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 from dkv.client import Client, Do, Item
 from dkv.client._locks.contenders import parse_lock_name
 from dkv.recipes._base import name_prefix
-from dkv.recipes._scheduled_task.record import RUN_LOCK, Record, RunOutcome, parse_record
+from dkv.recipes._scheduled_task.record import RUN_LOCK, Attempt, Record, RunOutcome, parse_record
 from dkv_services.formatting.text import escape, format_time_span
 
 JobOutcome = RunOutcome | Literal["skipped", "missing", "damaged"]
@@ -43,6 +43,13 @@ class JobStatus:
         if self.outcome == "released" and self.record.last_run:
             return self.record.last_run.due
         return self.record.next_due
+
+    @property
+    def previous_failure(self) -> Attempt | None:
+        """The failed or interrupted attempt that still counts, as the latest has no result yet."""
+        if self.record and self.outcome in ("running", "released"):
+            return self.record.previous_failure
+        return None
 
 
 def list_jobs(kv: Client, prefix: bytes) -> list[JobStatus]:
@@ -111,6 +118,8 @@ def find_problems(
     """
     if problem := _check_outcome(job):
         yield problem
+    if failure := job.previous_failure:
+        yield _describe_failure(failure)
     cause = "see whether a replica is up and what it logs, or restart one if the schedule is old"
     if job.outcome == "running" and job.record and (last := job.record.last_run):
         duration_s = (now - last.started_at).total_seconds()
@@ -137,11 +146,16 @@ def _check_outcome(job: JobStatus) -> JobProblem | None:
         case "skipped" if skipped:
             run = f"the run due at {skipped.last.isoformat()}"
             return JobProblem("skipped", f"{run} was skipped, because it could not start in time")
-        case "failed" if last:
-            error = f" with {escape(last.error)}" if last.error else ""
-            message = f"{last} has failed{error}; see the log of {escape(last.host)}"
-            return JobProblem("failed", message)
-        case "interrupted" if last:
-            cause = f"{escape(last.host)} has stopped or lost its lock"
-            return JobProblem("interrupted", f"{last} was interrupted, because {cause}")
+        case "failed" | "interrupted" if last:
+            return _describe_failure(last)
     return None
+
+
+def _describe_failure(attempt: Attempt) -> JobProblem:
+    """Describe an attempt that has failed, was interrupted, or is "running" without its lock."""
+    host = escape(attempt.host)
+    if attempt.outcome == "failed":
+        error = f" with {escape(attempt.error)}" if attempt.error else ""
+        return JobProblem("failed", f"{attempt} has failed{error}; see the log of {host}")
+    cause = f"{host} has stopped or lost its lock"
+    return JobProblem("interrupted", f"{attempt} was interrupted, because {cause}")

@@ -3,7 +3,7 @@
 from dkv import lowlevel
 from dkv.recipes import AsyncScheduledTask
 from dkv.recipes._scheduled_task.planner import Planner
-from dkv.recipes._scheduled_task.record import RecordStore
+from dkv.recipes._scheduled_task.record import Record, RecordStore
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.recipes import schedule_scenarios as scenarios
 from tests.simulation.recipes.cancellation import cancel_clients
@@ -113,6 +113,42 @@ SCHEDULED_TASK = (
         "Retries continue when the next run is due.",
         scenarios.retries_end_when_the_next_run_is_due,
         (Edit(Planner, "advance", "now < record.next_due", "True"),),
+    ),
+    Mutant(
+        "claim_hides_a_failure",
+        "A job that always fails looks healthy while it runs.",
+        scenarios.failure_is_remembered_until_an_attempt_succeeds,
+        (Edit(Record, "with_claim", ", previous_failure=last", ""),),
+    ),
+    Mutant(
+        "any_outcome_clears_a_failure",
+        "A claim that is given back ends the alarm.",
+        scenarios.failure_is_remembered_until_an_attempt_succeeds,
+        (Edit(Record, "with_outcome", 'attempt.outcome == "succeeded"', "True"),),
+    ),
+    Mutant(
+        "claim_needs_no_slot",
+        "A replica claims a run that it cannot start.",
+        scenarios.task_that_waits_for_its_slot_leaves_the_run_to_others,
+        (Edit(AsyncScheduledTask, "_take_slot", "self._slot is None", "True"),),
+    ),
+    Mutant(
+        "wait_for_the_slot_is_a_delay",
+        "A run is skipped because other tasks were due at the same time.",
+        scenarios.wait_for_the_slot_does_not_count_as_a_delay,
+        (Edit(Planner, "advance", "now - waited", "now"),),
+    ),
+    Mutant(
+        "slot_waits_for_another_replica",
+        "Another replica's hung run stops all tasks of this one.",
+        scenarios.slot_is_held_only_for_the_claim_and_the_function,
+        (Edit(AsyncScheduledTask, "_compete", "self._held_slot.close()", "pass"),),
+    ),
+    Mutant(
+        "slot_waits_for_the_outcome",
+        "An outcome that cannot be recorded stops the other tasks.",
+        scenarios.slot_is_held_only_for_the_claim_and_the_function,
+        (Edit(AsyncScheduledTask, "_attempt", "self._held_slot.close()", "pass"),),
     ),
     Mutant(
         "run_gets_an_extra_attempt",

@@ -53,7 +53,14 @@ class Fleet:
         logging.getLogger("dkv.recipes").addHandler(handler)
         stack.callback(logging.getLogger("dkv.recipes").removeHandler, handler)
 
-    def deploy(self, *, ahead_s: float = 0, wait: bool = True, **options: Any) -> Replica:
+    def deploy(
+        self,
+        *,
+        ahead_s: float = 0,
+        wait: bool = True,
+        slot: asyncio.Lock | None = None,
+        **options: Any,
+    ) -> Replica:
         async def work(run: AsyncScheduledRun) -> None:
             self.starts.append(
                 Start(run.due.timestamp() - _START_S, run.attempt, self.now, replica)
@@ -71,6 +78,8 @@ class Fleet:
         replica.engine.wall_offset_s = ahead_s
         options = {"every": 10, "ttl": 3, "retry_delay": 1} | options
         replica.task = AsyncScheduledTask(replica.kv, "job", work, **options)
+        if slot:
+            replica.task._share_slot(slot)
         replica.run(replica.task.start(wait=wait))
         return replica
 
@@ -267,6 +276,77 @@ def retries_end_when_the_next_run_is_due(fleet: Fleet) -> None:
     fleet.deploy(max_attempts=9, retry_delay=6)
     fleet.run_to(20.5)
     assert fleet.runs == [(10, 1), (10, 2), (20, 1)]
+
+
+@_scenario
+def failure_is_remembered_until_an_attempt_succeeds(fleet: Fleet) -> None:
+    fleet.error = ValueError()
+    replica = fleet.deploy(max_attempts=2, shutdown_timeout=0)
+    fleet.run_to(12.5)
+    replica.run(replica.task.close())
+    replica = fleet.deploy()
+    fleet.world.run_until(lambda: len(fleet.outcomes) == 5, 15 * SECOND)
+    replica.run(replica.task.close())
+    fleet.error = None
+    fleet.deploy()
+    fleet.run_to(31.5)
+    assert [
+        (record["last_run"]["outcome"], record.get("previous_failure", {}).get("outcome"))
+        for record in fleet.records[1:]
+    ] == [
+        ("running", None),
+        ("failed", None),
+        ("running", "failed"),
+        ("interrupted", "failed"),
+        ("running", "interrupted"),
+        ("released", "interrupted"),
+        ("running", "interrupted"),
+        ("succeeded", None),
+        ("running", None),
+        ("succeeded", None),
+    ]
+
+
+@_scenario
+def task_that_waits_for_its_slot_leaves_the_run_to_others(fleet: Fleet) -> None:
+    slot = asyncio.Lock()
+    waiting = fleet.deploy(slot=slot)
+    waiting.run(slot.acquire())
+    fleet.run_to(14)
+    assert not fleet.outcomes
+    other = fleet.deploy()
+    fleet.run_to(16)
+    assert [start.replica for start in fleet.starts] == [other]
+    other.kill()
+    fleet.run_to(21)
+    waiting.run(waiting.task.close())
+    assert fleet.outcomes == ["running", "succeeded"]
+
+
+@_scenario
+def wait_for_the_slot_does_not_count_as_a_delay(fleet: Fleet) -> None:
+    slot = asyncio.Lock()
+    replica = fleet.deploy(slot=slot, max_delay=3)
+    replica.run(slot.acquire())
+    fleet.run_to(15)
+    replica.loop.call_soon(slot.release)
+    fleet.run_to(16)
+    assert (fleet.runs, fleet.skipped) == ([(10, 1)], [])
+
+
+@_scenario
+def slot_is_held_only_for_the_claim_and_the_function(fleet: Fleet) -> None:
+    slot = asyncio.Lock()
+    permit = fleet.admin.run(fleet.admin.kv.election("job/.running").campaign("operator"))
+    replica = fleet.deploy(slot=slot, ttl=60)
+    fleet.run_to(11)
+    assert not slot.locked(), "the task keeps its slot while another replica has the lock"
+    fleet.admin.run(permit.release())
+    fleet.run_to(11.5)
+    assert slot.locked()
+    replica.partition()
+    fleet.run_to(13)
+    assert not slot.locked(), "the task keeps its slot until the outcome is recorded"
 
 
 def _kill_in_mid_run(fleet: Fleet, max_attempts: int) -> None:

@@ -1,7 +1,8 @@
 """The scheduler for Celery in this process, with dkv and the broker in memory."""
 
+import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -147,3 +148,102 @@ def test_failure_to_send_is_retried_unless_the_setting_forbids_it(
     assert wait_for_record(kv, "shop/often", "succeeded")["last_run"]["attempt"] == 2
     once.close()
     assert once.send_task.call_count == 1
+
+
+@pytest.fixture
+def reply(start_beat: StartBeat) -> Iterator[threading.Event]:
+    """An event for which a hung send waits."""
+    event = threading.Event()
+    yield event
+    event.set()
+
+
+def list_outcomes(kv: Client, names: Iterable[str]) -> list[str]:
+    records = (wait_for_record(kv, f"shop/{name}") for name in names)
+    return sorted(record.get("last_run", {}).get("outcome", "none") for record in records)
+
+
+def test_entries_that_are_due_together_share_one_thread(
+    start_beat: StartBeat, kv: Client, memory: MemoryCluster
+) -> None:
+    """Celery keeps a result backend, with its connections, for each thread."""
+    schedules = {f"job{number}": DAY for number in range(20)}
+    backends = []
+    beat = start_beat(schedules)
+    beat.send_task.side_effect = lambda *_, **__: backends.append(beat.app.backend)
+    memory.advance(DAY)
+    wait_until(lambda: {*list_outcomes(kv, schedules)} == {"succeeded"}, "all tasks are sent")
+    assert (len(backends), len({*map(id, backends)})) == (20, 1)
+
+
+def test_hung_send_leaves_the_other_entries_to_another_beat(
+    start_beat: StartBeat,
+    kv: Client,
+    memory: MemoryCluster,
+    reply: threading.Event,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr("dkv.celery._SHUTDOWN_TIMEOUT_S", 0)
+    monkeypatch.setattr("dkv.celery._WARNING_INTERVAL_S", 0.1)
+    schedules = dict.fromkeys("abc", DAY)
+    hung = start_beat(schedules, beat_dkv_max_attempts=1)
+    hung.send_task.side_effect = lambda *_, **__: reply.wait()
+    memory.advance(DAY)
+    wait_until(lambda: "still waits for the broker" in caplog.text, "beat says why it waits")
+    assert list_outcomes(kv, schedules) == ["none", "none", "running"]
+
+    healthy = start_beat(schedules, beat_dkv_max_attempts=1)
+    wait_until(lambda: list_outcomes(kv, schedules).count("succeeded") == 2, "the rest is sent")
+    hung.close()
+    assert list_outcomes(kv, schedules) == ["interrupted", "succeeded", "succeeded"]
+    assert (hung.send_task.call_count, healthy.send_task.call_count) == (1, 2)
+
+
+def test_send_that_outlasts_its_lease_keeps_its_turn_and_is_recorded(
+    start_beat: StartBeat,
+    kv: Client,
+    memory: MemoryCluster,
+    reply: threading.Event,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    schedules = dict.fromkeys("ab", DAY)
+    beat = start_beat(schedules, beat_dkv_max_attempts=1)
+    beat.send_task.side_effect = lambda *_, **__: reply.wait()
+    memory.advance(DAY)
+    wait_until(lambda: beat.send_task.called, "a send has begun")
+    memory.advance(60)
+    wait_until(lambda: "lost" in caplog.text, "beat has noticed that its lease has expired")
+    assert list_outcomes(kv, schedules) == ["none", "running"]
+    reply.set()
+    wait_until(lambda: {*list_outcomes(kv, schedules)} == {"succeeded"}, "both tasks are sent")
+    assert beat.send_task.call_count == 2
+
+
+@requires("sentry_sdk")
+def test_sentry_gets_one_check_in_for_each_run(
+    start_beat: StartBeat, kv: Client, memory: MemoryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import sentry_sdk
+    from sentry_sdk.integrations.celery import CeleryIntegration
+
+    check_in = Mock(side_effect=["first", "second"])
+    monkeypatch.setattr("sentry_sdk.integrations.celery.beat.capture_checkin", check_in)
+    check_in_ids = []
+
+    def send(*_args: Any, headers: dict[str, Any], **_options: Any) -> None:
+        check_in_ids.append(headers["sentry-monitor-check-in-id"])
+        if len(check_in_ids) == 1:
+            raise ConnectionError
+
+    integration = CeleryIntegration(monitor_beat_tasks=True)
+    client = sentry_sdk.Client(integrations=[integration], default_integrations=False)
+    monkeypatch.setattr(sentry_sdk.get_global_scope(), "client", client)
+    start_beat({"orders": DAY}, result_expires=None).send_task.side_effect = send
+    memory.advance(DAY)
+    wait_for_record(kv, "shop/orders", "failed")
+    memory.advance(10)
+    wait_for_record(kv, "shop/orders", "succeeded")
+    memory.advance(DAY)
+    wait_until(lambda: len(check_in_ids) == 3, "the next run is sent")
+    assert check_in_ids == ["first", "first", "second"]

@@ -1,8 +1,10 @@
 """The examples of docs/run-once.md run each job once, and make up the runs that were missed."""
 
 import json
+import os
 import re
 import shutil
+import signal
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -61,6 +63,21 @@ def probe():
 def probe_when_the_first_tick_is_old(**_):
     threading.Timer(4, probe).start()
 """
+# The broker's reply takes until the test creates the file `finish`.
+SLOW_BROKER = """
+import os, time
+from celery import signals
+
+app.conf.broker_url = "memory://"
+
+@signals.after_task_publish.connect
+def wait_for_reply(**_):
+    with open("sending", "w") as file:
+        file.write(str(os.getpid()))
+    while not os.path.exists("finish"):
+        time.sleep(0.05)
+"""
+GEVENT_PATCHES = "from gevent import monkey; monkey.patch_all()\n"
 
 
 @pytest.fixture
@@ -205,3 +222,40 @@ def test_celery_beat_beside_django_settings(project: Project, kv: Client) -> Non
     wait_for("has succeeded", [beat])
     assert last_run(kv, "jobs/django/orders")
     wait_for("pong", [beat])
+
+
+@requires("celery", "gevent")
+@pytest.mark.parametrize(
+    ("kind", "signum", "outcome"),
+    [
+        ("plain", signal.SIGTERM, "interrupted"),
+        ("gevent", signal.SIGTERM, "succeeded"),
+        ("gevent", signal.SIGINT, "interrupted"),
+        ("embedded", signal.SIGTERM, "succeeded"),
+        ("embedded", signal.SIGINT, "interrupted"),
+    ],
+)
+def test_celery_beat_records_its_send_when_it_is_stopped(
+    project: Project, kv: Client, kind: str, signum: signal.Signals, outcome: str
+) -> None:
+    """The signal goes to all processes, and beat gets another while it waits for the broker."""
+    tasks = project.directory / "tasks.py"
+    tasks.write_text(GEVENT_PATCHES * (kind == "gevent") + tasks.read_text() + SLOW_BROKER)
+    miss_runs(kv, "jobs/shop/orders", "* * * * * (Europe/Berlin)")
+    command = project.block("celery --app").split("&\n")[1]
+    if kind == "embedded":
+        command = command.replace(" beat ", " worker --concurrency 1 --beat ")
+    beat = project.start(command)
+    sending = project.directory / "sending"
+    pid = int(eventually(lambda: sending.exists() and sending.read_text(), "a send has begun"))
+
+    os.killpg(beat.process.pid, signum)
+    wait_for("is closing, and waits for its run", [beat])
+    os.kill(pid, signal.SIGTERM)
+    if outcome == "succeeded":
+        (project.directory / "finish").touch()
+    eventually(beat.is_gone, "beat exits")
+    assert last_run(kv, "jobs/shop/orders")["outcome"] == outcome
+    assert not kv.count("jobs/shop/orders/")
+    assert "Traceback" not in beat.output
+    assert kind == "embedded" or beat.process.returncode == 0

@@ -75,13 +75,13 @@ def test_piped_output_is_not_truncated(capsys: pytest.CaptureFixture[str]) -> No
     assert "v" * 500 in capsys.readouterr().out
 
 
-def test_wrapped_table_fits_the_terminal_and_loses_nothing(
+def test_fitted_table_wraps_a_name_that_leaves_no_room(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     row = {"name": "x" * 70, "outcome": "[red]:cat:", "schedule": "5," * 30}
-    print_rows("table", [row], list(row), wrap=True)
+    print_rows("table", [row], list(row), fit=True)
     _heading, _, body = capsys.readouterr().out.partition("\n")
     assert max(map(len, body.splitlines())) <= 80
-    assert [body.count(text) for text in ("x", "[red]:cat:", "5")] == [70, 1, 30]
+    assert [body.count(text) for text in ("x", "[red]:cat:", "5,5,5,5…")] == [70, 1, 1]

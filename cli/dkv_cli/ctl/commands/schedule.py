@@ -1,7 +1,7 @@
 """`dkvctl schedule`: list and check scheduled jobs."""
 
+from collections.abc import Iterable
 from datetime import UTC, datetime
-from functools import partial
 
 import click
 
@@ -33,16 +33,15 @@ def list_schedules(global_options: GlobalOptions, prefix: bytes) -> None:
     """Show the last outcome, next due time and schedule of each job under PREFIX.
 
     Other keys are passed over. So a job that has never started, or whose record is damaged, shows
-    only in `dkvctl schedule check`. For exact times and the host, add -o json.
+    only in `dkvctl schedule check`. For exact times, hosts and long schedules, add -o json.
 
     \b
     Example:
       dkvctl schedule list jobs/
     """
     with global_options.client() as client:
-        rows = map(_job_to_json, list_jobs(client, prefix))
-    now = datetime.now(UTC)
-    print_rows(global_options.output_format, rows, _COLUMNS, partial(_format_cells, now), wrap=True)
+        jobs = list_jobs(client, prefix)
+    _print_jobs(global_options.output_format, jobs, map(_job_to_json, jobs), datetime.now(UTC))
 
 
 @schedule.command()
@@ -72,7 +71,8 @@ def check(
 
     Exits with code 8, and says why, if a job's record is missing or damaged, if its latest run has
     failed, was interrupted or was skipped, or if it exceeds --max-overdue or --max-duration.
-    A job that has never been due is healthy.
+    A failure or interruption counts until an attempt succeeds. A job that has never been due is
+    healthy.
 
     \b
     Example:
@@ -87,7 +87,7 @@ def check(
         problems = list(find_problems(job, now, max_overdue, max_duration))
         rows.append(_job_to_json(job) | {"problems": [problem._asdict() for problem in problems]})
         lines += [f"  {escape(job.name)}: {problem.message}" for problem in problems]
-    print_rows(global_options.output_format, rows, _COLUMNS, partial(_format_cells, now), wrap=True)
+    _print_jobs(global_options.output_format, jobs, rows, now)
     if lines:
         heading = f"found {format_count(len(lines), 'problem')}:"
         raise CommandError("\n".join([heading, *lines]), Exit.UNHEALTHY)
@@ -119,14 +119,25 @@ def _to_ms(time: datetime | None) -> int | None:
     return round(time.timestamp() * 1_000) if time else None
 
 
-def _format_cells(now: datetime, row: JsonObject) -> JsonObject:
-    last_run = row["outcome"] or "none yet"
-    if last_run == "running":
-        duration_s = now.timestamp() - row["last_run"]["started_at_ms"] / 1_000
+def _print_jobs(
+    output_format: str, jobs: list[JobStatus], rows: Iterable[JsonObject], now: datetime
+) -> None:
+    cells = {job.name: _format_cells(job, now) for job in jobs}
+    print_rows(output_format, rows, _COLUMNS, lambda row: cells[row["name"]], fit=True)
+
+
+def _format_cells(job: JobStatus, now: datetime) -> JsonObject:
+    record = job.record
+    last_run: str = job.outcome or "none yet"
+    if job.outcome == "running" and record and record.last_run:
+        duration_s = (now - record.last_run.started_at).total_seconds()
         last_run = f"running {format_time_span(duration_s)}"
+    if failure := job.previous_failure:
+        last_run = f"{failure.outcome}, {last_run}"
     next_due = None
-    if row["next_due_at_ms"] is not None:
-        wait_s = row["next_due_at_ms"] / 1_000 - now.timestamp()
+    if job.next_due:
+        wait_s = (job.next_due - now).total_seconds()
         span = format_time_span(abs(wait_s))
         next_due = f"in {span}" if wait_s >= 0 else f"{span} late"
-    return row | {"last_run": last_run, "next_due": next_due}
+    schedule = record.schedule if record else None
+    return {"name": job.name, "last_run": last_run, "next_due": next_due, "schedule": schedule}

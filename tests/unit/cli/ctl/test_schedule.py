@@ -23,7 +23,7 @@ def at(minutes: float) -> str:
 class Jobs:
     def __init__(self, cluster: MemoryCluster) -> None:
         self.kv = cluster.client(timeout=WAIT_TIMEOUT_S)
-        self._options = f"--endpoint {cluster.endpoint} --insecure --timeout 30s"
+        self.options = f"--endpoint {cluster.endpoint} --insecure --timeout 30s"
 
     def store(
         self,
@@ -32,6 +32,7 @@ class Jobs:
         next_due: float = 600,
         skipped: float | None = None,
         due: float = -180,
+        before: str | None = None,
         **attempt: Any,
     ) -> None:
         record = {"schedule": "0 4 * * * (UTC)", "since": at(-9_000), "next_due": at(next_due)}
@@ -39,12 +40,14 @@ class Jobs:
         if attempt:
             claim = {"due": times[due], "started_at": times[due], "attempt": 1, "token": 1}
             record["last_run"] = claim | {"host": "web-1:7"} | attempt
+            if before:
+                record["previous_failure"] = claim | {"host": "web-2:7", "outcome": before}
         if skipped:
             record["skipped"] = {"first": times[skipped], "last": times[skipped]}
         self.kv.put(name, json.dumps(record))
 
     def run(self, line: str) -> Result:
-        return CliRunner().invoke(cli, f"{self._options} schedule {line}", catch_exceptions=False)
+        return CliRunner().invoke(cli, f"{self.options} schedule {line}", catch_exceptions=False)
 
     def problems(self, arguments: str = "job") -> list[str]:
         result = self.run(f"check {arguments} -o json")
@@ -76,6 +79,10 @@ def jobs() -> Iterator[Jobs]:
         ({"skipped": -60}, ["skipped"]),
         ({"outcome": "succeeded", "skipped": -60}, ["skipped"]),
         ({"outcome": "succeeded", "skipped": -240}, []),
+        ({"outcome": "released", "due": -1, "before": "failed"}, ["failed"]),
+        ({"outcome": "released", "due": -1, "before": "interrupted"}, ["interrupted"]),
+        ({"outcome": "running", "before": "failed"}, ["interrupted"]),
+        ({"outcome": "failed", "before": "interrupted"}, ["failed"]),
     ],
     ids=str,
 )
@@ -106,6 +113,43 @@ def test_real_run_in_progress_is_healthy(jobs: Jobs) -> None:
     with ScheduledTask(jobs.kv, "job/", work, every=0.01, ttl=600, shutdown_timeout=0):
         runs.get(timeout=WAIT_TIMEOUT_S)
         assert jobs.problems("job/") == []
+
+
+def test_alarm_lasts_until_an_attempt_succeeds(jobs: Jobs) -> None:
+    failures: list[ScheduledRun] = []
+    retries: SimpleQueue[ScheduledRun] = SimpleQueue()
+
+    def work(run: ScheduledRun) -> None:
+        if not failures:
+            failures.append(run)
+            raise TimeoutError
+        retries.put(run)
+        run.stopping.wait()
+
+    with ScheduledTask(jobs.kv, "job", work, every=0.01, ttl=600, shutdown_timeout=0):
+        retries.get(timeout=WAIT_TIMEOUT_S)
+        (job,) = json.loads(jobs.run("check job -o json").stdout)
+        assert (job["outcome"], job["last_run"]["error"]) == ("running", None)
+        assert [problem["code"] for problem in job["problems"]] == ["failed"]
+        assert "has failed with TimeoutError" in job["problems"][0]["message"]
+        assert "failed, running" in jobs.run("list job").stdout
+    assert jobs.problems() == []
+
+
+def test_long_schedule_is_shortened_only_on_a_terminal(
+    jobs: Jobs, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = "jobs/shop/search.tasks.update-product-vectors"
+    schedule = ",".join(map(str, range(0, 60, 2))) + " * * * * (UTC)"
+    jobs.kv.put(name, json.dumps({"schedule": schedule, "since": at(0), "next_due": at(600)}))
+    assert schedule in jobs.run("list jobs/").stdout
+    assert json.loads(jobs.run("list jobs/ -o json").stdout)[0]["schedule"] == schedule
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    cli.main(f"{jobs.options} schedule list jobs/".split(), standalone_mode=False)
+    _heading, row = capsys.readouterr().out.splitlines()
+    assert row.startswith(f"{name}  none yet  in 10h    0,2,4,6,8,")
+    assert len(row) <= 80
 
 
 def test_check_reports_every_name_but_no_value_or_control_character(jobs: Jobs) -> None:
