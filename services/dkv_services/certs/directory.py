@@ -23,14 +23,14 @@ same goes for a key that the previous CA has certified.
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple
 
 from dkv._host.file_lock import lock_directory
 from dkv._host.files import exists, is_file, list_matching
-from dkv._host.shared_directories import check_directory
+from dkv._host.shared_directories import check_directory, find_entry
 from dkv._security.certificate import (
     CLIENT_ROLES,
     NO_ROLE,
@@ -58,17 +58,30 @@ from dkv_services.certs.authority import (
     create_authority,
     load_authority,
 )
+from dkv_services.certs.planted_files import has_own_file, list_own_files
 from dkv_services.certs.revocation_file import (
+    REVOCATION_FILE,
     RevocationRecord,
     append_revocations,
     read_revocations,
 )
-from dkv_services.certs.rotation_file import RotationProgress, read_progress, write_progress
+from dkv_services.certs.rotation_file import (
+    PROGRESS_FILE,
+    RotationProgress,
+    read_progress,
+    write_progress,
+)
 from dkv_services.certs.writing import generate_curve_pair, replace_file, write_secret
 
 SERVER = "server"
 ADMIN = "admin"
 _TRUST_FILE = "trust"
+_AUTHORITY_FILES = (
+    *(AUTHORITY_KEY_FILE, f"{AUTHORITY_KEY_FILE}.next", _TRUST_FILE, "etcd-ca.crt"),
+    *(REVOCATION_FILE, PROGRESS_FILE, "retired"),
+)
+_CERTIFICATE_SUFFIXES = (".cert", ".etcd.crt")
+_KEY_SUFFIXES = (".key", ".key.next", ".etcd.key")
 
 GetPassphrase = Callable[[Path], str | None]
 
@@ -88,20 +101,29 @@ class IssueResult(NamedTuple):
 class CertificateDirectory:
     """A context manager for a CA's directory, which it locks against other processes.
 
-    The methods raise `CertificateError` if a file is missing, inconsistent or not writable.
+    The methods raise `CertificateError` if a file is missing, inconsistent or not writable, or if
+    another user may have planted it. Entering checks for that before anything is written.
 
     Args:
         path: The directory.
         now_ms: The current Unix time.
         get_passphrase: Returns the passphrase of an encrypted key file.
         create: Whether to create the directory if it does not exist.
+        names: The nodes and clients that may get their first certificate, and so adopt a key.
     """
 
     def __init__(
-        self, path: Path, now_ms: int, get_passphrase: GetPassphrase, *, create: bool = False
+        self,
+        path: Path,
+        now_ms: int,
+        get_passphrase: GetPassphrase,
+        *,
+        create: bool = False,
+        names: Sequence[str] = (),
     ) -> None:
         self.path = path
         self._create = create
+        self._names = names
         self._now_ms = now_ms
         self.now_s = now_ms // 1_000
         self._get_passphrase = get_passphrase
@@ -115,12 +137,25 @@ class CertificateDirectory:
                 self.path.mkdir(mode=0o755, parents=True, exist_ok=True)
             elif not exists(self.path):
                 raise CertificateError(self._missing_authority_message())
+            self._refuse_planted_files()
             self._lock_fd = lock_directory(self.path)
         except OSError as error:
             raise CertificateError(
                 f"cannot open CA directory {self.path}: {error.strerror}"
             ) from error
         return self
+
+    def _refuse_planted_files(self) -> None:
+        """Check the files of the CA, and of each name that it has certified or is about to."""
+        if find_entry(self.path / _TRUST_FILE, follow_link=False).shared_parent is None:
+            return
+        stems = {file_stem(name) for name in (SERVER, ADMIN, *self._names)}
+        for suffix in _CERTIFICATE_SUFFIXES:
+            paths = list_own_files(self.path, f"*{suffix}")
+            stems.update(path.name.removesuffix(suffix) for path in paths)
+        suffixes = (*_KEY_SUFFIXES, *_CERTIFICATE_SUFFIXES)
+        for name in (*_AUTHORITY_FILES, *map("".join, product(sorted(stems), suffixes))):
+            has_own_file(self.path / name)
 
     def __exit__(
         self,
@@ -158,10 +193,10 @@ class CertificateDirectory:
     def _ensure_authority_key(self, new_passphrase: Callable[[], str | None]) -> str:
         """Generate the CA's key unless it exists, and return the action for display."""
         # After a rotation, the trust domain cannot be derived from the CA's key.
-        if list_matching(self.path, "*.cert"):
+        if list_own_files(self.path, "*.cert"):
             raise CertificateError(self._missing_authority_message())
         path = self.path / AUTHORITY_KEY_FILE
-        if exists(path) and not _is_corrupt(path, "authority"):
+        if has_own_file(path) and not _is_corrupt(path, "authority"):
             return "completed"
         _archive_corrupt_key(path)
         self._authority = create_authority(path, new_passphrase())
@@ -171,7 +206,7 @@ class CertificateDirectory:
         """Return the CA, loading its key on first use."""
         if self._authority is None:
             path = self.path / AUTHORITY_KEY_FILE
-            if not exists(path):
+            if not has_own_file(path):
                 raise CertificateError(self._missing_authority_message())
             self._authority = load_authority(path, self.passphrase_if_needed(path))
             trust = self._read_trust()
@@ -221,7 +256,7 @@ class CertificateDirectory:
 
     def retire(self, path: Path) -> None:
         """Move a file, if it exists, to the previous CA's subdirectory of retired/."""
-        if exists(path):
+        if has_own_file(path):
             archive = self.path / "retired" / fingerprint(self.trust().authority_keys[-1])
             archive.mkdir(parents=True, exist_ok=True)
             targets = (archive / (f"{path.name}.{n}" if n else path.name) for n in count())
@@ -234,7 +269,7 @@ class CertificateDirectory:
                 f"cannot sign certificates: CA key {path} does not exist; run this command on the "
                 "machine that has the CA key, and set --dir to its directory"
             )
-        if list_matching(self.path, "*.cert"):
+        if list_own_files(self.path, "*.cert"):
             return (
                 f"{self.path / _TRUST_FILE} is missing or corrupt; copy it from a node, or use "
                 "another directory to create a new cluster"
@@ -355,7 +390,7 @@ class CertificateDirectory:
         self.require_step("clients")
         self.authority()  # If the CA is unavailable, fail before renaming any file.
         passphrase = new_passphrase()  # Likewise if the user aborts the prompt.
-        if exists(self.cert_path(name)):
+        if has_own_file(self.cert_path(name)):
             self.cert_path(name).replace(self.cert_path(f"{name}-{old.serial}"))
             self._rename_key(name, old.serial)
         # If an earlier run was interrupted between the two renames, `certify` moves the old key.
@@ -368,7 +403,11 @@ class CertificateDirectory:
         """Rename NAME.key to NAME-SERIAL.key. This works without the key's passphrase."""
         path = self.key_path(name)
         retired = self.key_path(f"{name}-{serial}")
-        if exists(path) and not exists(retired) and path.name.lower() != AUTHORITY_KEY_FILE:
+        if (
+            has_own_file(path)
+            and not has_own_file(retired)
+            and path.name.lower() != AUTHORITY_KEY_FILE
+        ):
             path.replace(retired)
 
     def revoke(self, records: Sequence[RevocationRecord]) -> None:
@@ -383,7 +422,7 @@ class CertificateDirectory:
 
     def has_x509(self, name: str) -> bool:
         """Return whether `name` has an X.509 certificate for the etcd-compatible API."""
-        return exists(self.path / f"{file_stem(name)}.etcd.crt")
+        return has_own_file(self.path / f"{file_stem(name)}.etcd.crt")
 
     def newest_by_name(self) -> dict[str, Certificate]:
         """Return each name's newest certificate, even if `rekey` has renamed its file."""
@@ -448,7 +487,7 @@ class CertificateDirectory:
                 f"issue a certificate with role {role}, choose another name, or move the existing "
                 "certificate and key out of the directory"
             )
-        if not exists(key) or is_encrypted(key):
+        if not has_own_file(key) or is_encrypted(key):
             return  # A key that is stored elsewhere or encrypted cannot be compared.
         if derive_curve_pair(read_secret(key, CURVE_KEY_KIND)).public != certificate.curve_key:
             raise CertificateError(
@@ -462,9 +501,9 @@ class CertificateDirectory:
         A key file that is corrupt, revoked or superseded by `rekey` is renamed.
         """
         path = self.key_path(name)
-        if exists(path) and _is_corrupt(path, CURVE_KEY_KIND):
+        if has_own_file(path) and _is_corrupt(path, CURVE_KEY_KIND):
             _archive_corrupt_key(path)
-        if not exists(path):
+        if not has_own_file(path):
             return None
         public = derive_curve_pair(
             read_secret(path, CURVE_KEY_KIND, self.passphrase_if_needed(path))
@@ -483,7 +522,7 @@ class CertificateDirectory:
         """Return the trust file, or None if it is missing or corrupt."""
         path = self.path / _TRUST_FILE
         try:
-            return load_trust(path) if exists(path) else None
+            return load_trust(path) if has_own_file(path) else None
         except CorruptFileError:
             return None
 
@@ -514,7 +553,7 @@ class CertificateDirectory:
         """Return the certificate in NAME.cert, or None if it is missing or corrupt."""
         authorities = self.trust().authority_keys
         path = self.cert_path(name)
-        if not exists(path):
+        if not has_own_file(path):
             return None
         try:
             return read_certificate(read_file(path), authorities, str(path))
@@ -546,7 +585,7 @@ class CertificateDirectory:
         Raises:
             CertificateError: The key is not available, and the certificate has already expired.
         """
-        if exists(self.path / AUTHORITY_KEY_FILE):
+        if has_own_file(self.path / AUTHORITY_KEY_FILE):
             return True
         if certificate.not_after < self.now_s:
             message = f"{path} expired on {format_date(certificate.not_after)}"
@@ -588,5 +627,5 @@ def _is_corrupt(key: Path, kind: str) -> bool:
 
 def _archive_corrupt_key(key: Path) -> None:
     """Rename a corrupt key file that has no certificate, if the file exists."""
-    if exists(key):
+    if has_own_file(key):
         key.replace(key.with_suffix(".key.damaged"))

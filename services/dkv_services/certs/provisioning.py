@@ -44,7 +44,9 @@ def provision_cluster(
     Raises:
         CertificateError: The files are inconsistent or cannot be written.
     """
-    with CertificateDirectory(path, now_ms(), get_passphrase, create=True) as directory:
+    with CertificateDirectory(
+        path, now_ms(), get_passphrase, create=True, names=nodes
+    ) as directory:
         list(ensure_cluster_certificates(directory, nodes))
         for line in describe_revoked(directory, nodes):
             warn(line)

@@ -40,6 +40,7 @@ from dkv_services.certs.directory import (
     IssueResult,
     lifetime_days,
 )
+from dkv_services.certs.planted_files import has_own_file
 from dkv_services.certs.provisioning import create_x509_issuer, describe_result
 from dkv_services.certs.rotation_file import RotationProgress, read_progress
 from dkv_services.certs.writing import generate_curve_pair, replace_file, write_secret
@@ -117,13 +118,15 @@ class _Rotation:
         self._get_new_passphrase = get_new_passphrase
         self._trust = directory.trust()
         self._authority_path = directory.path / AUTHORITY_KEY_FILE
-        x509 = create_x509_issuer(directory) if exists(directory.path / "etcd-ca.crt") else None
+        x509 = (
+            create_x509_issuer(directory) if has_own_file(directory.path / "etcd-ca.crt") else None
+        )
         self._x509 = x509 if x509 and x509.has_own_authority() else None
 
     def prepare_authority(self, *, lock: bool) -> Authority:
         """Create the new CA's key, or load the one that an interrupted run has created."""
         path = self._authority_path
-        if exists(_next(path)):
+        if has_own_file(_next(path)):
             return load_authority(_next(path), self._directory.passphrase_if_needed(_next(path)))
         if len(self._trust.authorities) > 1:
             return self._directory.authority()
@@ -159,7 +162,7 @@ class _Rotation:
 
     def _certify_next_key(self, authority: Authority, old: Certificate) -> Certificate:
         path = _next(self._directory.key_path(old.name))
-        if not exists(path):
+        if not has_own_file(path):
             write_secret(path, CURVE_KEY_KIND, generate_curve_pair().secret, None)
         serial = self._directory.next_serial(old.name)
         return authority.certify(old.name, _public_key(path), old.role, serial, lifetime_days(old))
@@ -189,8 +192,8 @@ class _Rotation:
             if directory.has_old_issuer(new) or is_replaced or self._is_revoked(old or new):
                 continue
             key = directory.key_path(new.name)
-            found = _next(key) if exists(_next(key)) else key
-            if not exists(found) or _public_key(found) != new.curve_key:
+            found = _next(key) if has_own_file(_next(key)) else key
+            if not has_own_file(found) or _public_key(found) != new.curve_key:
                 raise CertificateError(
                     f"{_next(key)} is missing, or is not the key that the trust file announces; "
                     "restore it from a backup of the CA directory"
@@ -254,7 +257,7 @@ class _Rotation:
                 directory.retire(path)
 
     def _install_key(self, path: Path) -> None:
-        if exists(_next(path)):
+        if has_own_file(_next(path)):
             self._directory.retire(path)
             _next(path).replace(path)
 

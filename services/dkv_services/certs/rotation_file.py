@@ -9,7 +9,7 @@ from dkv._security.files import read_file
 from dkv_services.certs.writing import replace_file
 
 STEPS = ("start", "clients", "nodes", "finish")
-_FILE_NAME = "rotation"
+PROGRESS_FILE = "rotation"
 
 
 class RotationProgress(NamedTuple):
@@ -39,7 +39,7 @@ def read_progress(directory: Path) -> RotationProgress:
     Raises:
         CertificateError: The file is malformed.
     """
-    path = directory / _FILE_NAME
+    path = directory / PROGRESS_FILE
     if not exists(path):
         return RotationProgress()
     step, _, state = read_file(path).decode(errors="replace").strip().partition(" ")
@@ -54,4 +54,4 @@ def read_progress(directory: Path) -> RotationProgress:
 def write_progress(directory: Path, progress: RotationProgress) -> None:
     """Record the progress. The caller must hold the directory's lock."""
     state = "done" if progress.is_done else "begun"
-    replace_file(directory / _FILE_NAME, f"{progress.step} {state}\n".encode(), 0o644)
+    replace_file(directory / PROGRESS_FILE, f"{progress.step} {state}\n".encode(), 0o644)

@@ -24,7 +24,6 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from dkv._host.files import exists, list_matching
 from dkv._ids import check_name, check_user_name
 from dkv._limits import MIB
 from dkv._security.certificate import fingerprint
@@ -34,6 +33,7 @@ from dkv._security.files import file_stem, read_file
 from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv_services.certs.authority import AUTHORITY_DAYS, BACKDATE_S, CERTIFICATE_DAYS, DAY_S
 from dkv_services.certs.directory import ADMIN, CertificateDirectory
+from dkv_services.certs.planted_files import has_own_file, list_own_files
 from dkv_services.certs.revocation_file import describe_skipped, read_revocations
 from dkv_services.certs.writing import replace_file
 
@@ -166,7 +166,7 @@ class X509Issuer:
                 yield self._ensure_certificate(name, _subject_alt_names(old), days, renew=True)
 
     def _issued_certificates(self) -> Iterator[tuple[str, x509.Certificate]]:
-        for path in list_matching(self._directory.path, f"*{_CERT_SUFFIX}"):
+        for path in list_own_files(self._directory.path, f"*{_CERT_SUFFIX}"):
             certificate = _load_certificate(path)
             if certificate is not None and self._is_issued_by_ca(certificate):
                 yield unquote(path.name.removesuffix(_CERT_SUFFIX)), certificate
@@ -180,7 +180,7 @@ class X509Issuer:
         key_path = path.with_suffix(".key")
         # A native dkv key for the name "NAME.etcd" has the same file name, and must not be
         # replaced.
-        if exists(key_path) and b"BEGIN DKV" in read_file(key_path):
+        if has_own_file(key_path) and b"BEGIN DKV" in read_file(key_path):
             raise CertificateError(
                 f"cannot create an etcd certificate for {name}: {key_path} is already in use as "
                 f"the private key of a client or node named {name}.etcd; choose another name"
@@ -327,7 +327,7 @@ class X509Issuer:
         if self._has_old_issuer(certificate):
             return self._directory.has_reached(_rotation_step(certificate))
         start, end = _validity_period(certificate)
-        if exists(self._directory.path / AUTHORITY_KEY_FILE):
+        if has_own_file(self._directory.path / AUTHORITY_KEY_FILE):
             return expires_soon(start, end, self._now_s)
         return end < self._now_s
 
@@ -352,7 +352,7 @@ class X509Issuer:
 
 def _load_certificates(path: Path) -> list[x509.Certificate]:
     """Return the certificates in a file, or none if the file is missing or corrupt."""
-    if exists(path):
+    if has_own_file(path):
         with suppress(ValueError):
             return x509.load_pem_x509_certificates(read_file(path, max_bytes=MIB))
     return []
@@ -368,7 +368,7 @@ def _rotation_step(certificate: x509.Certificate) -> str:
 
 def _is_key_mismatched(path: Path, certificate: x509.Certificate) -> bool:
     """Return whether the key file contains anything other than the certificate's key."""
-    if not exists(path):
+    if not has_own_file(path):
         return False  # The key may be stored elsewhere.
     try:
         key = serialization.load_pem_private_key(read_file(path), None)

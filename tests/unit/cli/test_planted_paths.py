@@ -1,6 +1,7 @@
 """Commands that prepare their output themselves also refuse what another user has planted."""
 
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -9,6 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 from dkv._errors import FatalError, Misconfigured
+from dkv._host.clock import now_ms
+from dkv._security.errors import CertificateError
 from dkv.client._config.contexts import Context
 from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_cli.exit_codes import Exit
@@ -17,9 +20,10 @@ from dkv_cli.node.recover import recover
 from dkv_services.admin.contexts import save_context
 from dkv_services.backup.directory_store import DirectoryStore
 from dkv_services.backup.object_store import StorageDeniedError
+from dkv_services.certs.directory import CertificateDirectory
 from dkv_services.local import cluster
 from tests.support.certificates.certs_cli import CertsCli
-from tests.support.host.strangers import REFUSAL, give_away, shared_directory
+from tests.support.host.strangers import REFUSAL, STRANGER, give_away, shared_directory
 
 
 @pytest.fixture(autouse=True)
@@ -54,6 +58,67 @@ def test_bundle_is_refused_before_a_certificate_is_issued(bundle: str) -> None:
 @pytest.mark.parametrize("subcommand", ["init", "renew"])
 def test_ca_directory(subcommand: str) -> None:
     assert REFUSAL in CertsCli(Path("tmp/link")).run(subcommand).stderr
+
+
+def test_strangers_ca_is_not_adopted(monkeypatch: pytest.MonkeyPatch) -> None:
+    certs = CertsCli(Path("tmp"))
+    certs.run_ok("init")
+    give_away("tmp/authority.key", "tmp/trust")
+    names = sorted(os.listdir("tmp"))
+    for command in ("init", "cluster n1", "client web", "renew", "rotate start", "kubernetes"):
+        result = certs.run(*command.split())
+        assert result.code == Exit.USAGE
+        assert f"authority.key {REFUSAL}" in result.stderr
+        assert sorted(os.listdir("tmp")) == names
+    monkeypatch.setenv("SUDO_UID", str(STRANGER))
+    certs.run_ok("cluster", "n1")
+
+
+@pytest.mark.parametrize(
+    ("command", "file"),
+    [
+        ("cluster n1 n2", "n2.key"),
+        ("cluster n1", "admin.key"),
+        ("cluster n1", "revoked"),
+        ("cluster n1 --etcd", "etcd-ca.crt"),
+        ("cluster n1 --etcd", "n1.etcd.key"),
+        ("node n1 n2", "n2.key"),
+        ("client anna", "anna.key"),
+        ("etcd anna", "anna.etcd.key"),
+        ("kubernetes", "dkv-2.key"),
+        ("rotate start", "authority.key.next"),
+        ("rotate start", "n0.key.next"),
+    ],
+)
+def test_strangers_key_is_refused_before_anything_is_written(command: str, file: str) -> None:
+    certs = CertsCli(Path("tmp"))
+    certs.run_ok("init")
+    certs.run_ok("node", "n0")
+    shutil.copy("tmp/n0.key", f"tmp/{file}")
+    give_away(f"tmp/{file}")
+    names = sorted(os.listdir("tmp"))
+    assert f"{file} {REFUSAL}" in certs.run(*command.split()).stderr
+    assert sorted(os.listdir("tmp")) == names
+
+
+def test_key_that_is_planted_while_the_ca_is_open_is_refused() -> None:
+    with CertificateDirectory(Path("tmp"), now_ms(), lambda _path: None) as ca:
+        ca.ensure_authority()
+        ca.certify("n1", "node")
+        shutil.copy("tmp/n1.key", "tmp/n2.key")
+        give_away("tmp/n2.key")
+        with pytest.raises(CertificateError, match=REFUSAL):
+            ca.certify("n2", "node")
+
+
+def test_ca_ignores_a_strangers_other_files() -> None:
+    for name in ("notes.txt", "tls.key", "tls.cert", "other.etcd.crt"):
+        Path("tmp", name).write_text("unrelated")
+        give_away(Path("tmp", name))
+    certs = CertsCli(Path("tmp"))
+    certs.run_ok("cluster", "n1", "--etcd")
+    certs.run_ok("renew")
+    certs.run_ok("rotate", "start")
 
 
 def test_contexts(monkeypatch: pytest.MonkeyPatch) -> None:

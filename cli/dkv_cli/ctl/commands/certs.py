@@ -8,6 +8,7 @@ the etcd port uses.
 
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import redirect_stdout
 from pathlib import Path
 
@@ -141,7 +142,7 @@ def cluster(
     """
     if hosts and not etcd:
         raise click.UsageError("--host requires --etcd")
-    with open_ca(directory, create=True) as ca:
+    with open_ca(directory, create=True, names=nodes) as ca:
         _print_authority(
             ca, ca.ensure_authority(new_passphrase=lambda: _prompt_new_passphrase(lock))
         )
@@ -214,7 +215,8 @@ def kubernetes(
             "--etcd requires --namespace, because the namespace is part of the host names in the "
             "TLS certificate"
         )
-    with redirect_stdout(sys.stderr), open_ca(directory, create=not client) as ca:
+    names = [client] if client else [name, *pod_names(name), BACKUP_AGENT]
+    with redirect_stdout(sys.stderr), open_ca(directory, create=not client, names=names) as ca:
         if client and etcd:
             click.echo(create_x509_issuer(ca).ensure_all([client], (), (), days))
             secrets = render_etcd_secret(
@@ -293,7 +295,7 @@ def node(names: tuple[str, ...], directory: Path, days: int | None) -> None:
 
     The names must match those in --initial-cluster.
     """
-    with open_ca(directory) as ca:
+    with open_ca(directory, names=names) as ca:
         for name in names:
             _print_issued(ca, ca.certify(name, "node", days))
 
@@ -335,7 +337,7 @@ def client(
     if endpoints and not bundle:
         raise click.UsageError("--endpoint requires --bundle FILE")
     is_piped = bundle is not None and is_stdout(bundle)
-    with open_ca(directory) as ca:
+    with open_ca(directory, names=[name]) as ca:
         if bundle:
             check_output(bundle)
         result = ca.certify(
@@ -383,7 +385,7 @@ def etcd_files(
         raise click.UsageError("specify a user name or --node NAME")
     if hosts and not nodes:
         raise click.UsageError("--host requires --node NAME")
-    with open_ca(directory) as ca:
+    with open_ca(directory, names=users + nodes) as ca:
         click.echo(create_x509_issuer(ca).ensure_all(users, nodes, hosts, days))
     for user in users:
         _print_user_reminder(user)
@@ -494,9 +496,9 @@ def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
             click.echo(f"To check the cluster's revocation list, run `{command}`.", err=True)
 
 
-def open_ca(path: Path, *, create: bool = False) -> CertificateDirectory:
+def open_ca(path: Path, *, create: bool = False, names: Sequence[str] = ()) -> CertificateDirectory:
     """Return a CA directory that prompts for passphrases."""
-    return CertificateDirectory(path, now_ms(), prompt_passphrase, create=create)
+    return CertificateDirectory(path, now_ms(), prompt_passphrase, create=create, names=names)
 
 
 def _prompt_new_passphrase(lock: bool) -> str | None:

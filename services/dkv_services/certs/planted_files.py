@@ -1,0 +1,40 @@
+"""Keep a CA from adopting files that another user has planted in a directory such as /tmp."""
+
+from pathlib import Path
+
+from dkv._host.files import list_matching
+from dkv._host.shared_directories import PlantedError, find_entry
+from dkv._security.errors import CertificateError
+
+
+def has_own_file(path: Path) -> bool:
+    """Return whether a file exists, which the caller can then read.
+
+    This is one step, because a stranger could plant a missing file between two.
+
+    Raises:
+        CertificateError: Another user may have planted it, or a link on the way to it.
+        OSError: The path cannot be resolved.
+    """
+    try:
+        entry = find_entry(path)
+        if (status := entry.check()) is not None and entry.is_planted(status):
+            raise PlantedError(entry.path, status)
+    except PlantedError as error:
+        raise CertificateError(
+            f"cannot use CA directory {path.parent}: {error.strerror}"
+        ) from error
+    return status is not None
+
+
+def list_own_files(directory: Path, *patterns: str) -> list[Path]:
+    """Like `list_matching`, but pass over what other users may have planted."""
+    return [path for path in list_matching(directory, *patterns) if not _is_planted(path)]
+
+
+def _is_planted(path: Path) -> bool:
+    try:
+        has_own_file(path)
+    except CertificateError:
+        return True
+    return False
