@@ -1,5 +1,6 @@
 # Prometheus configuration for monitoring.yaml. Nodes are discovered through DNS, so n4 and n5 are
 # scraped only if you start them with five.yaml.
+# `make compose-up` makes this file readable by all users of the host, with any password in it.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

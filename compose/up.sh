@@ -32,7 +32,11 @@ share_monitoring_files() {
     for path in prometheus.yml alerts.yml grafana/dkv.json grafana/provisioning \
         grafana/provisioning/dashboards grafana/provisioning/dashboards/dkv.yaml \
         grafana/provisioning/datasources grafana/provisioning/datasources/prometheus.yaml; do
-        chmod -f a+rX "$path" || true # It may have been removed, or belong to someone else.
+        before=$(ls -ldL "$path" 2>/dev/null) || continue # It may have been removed.
+        chmod -f a+rX "$path" || true # It may belong to someone else.
+        if [ "$(ls -ldL "$path")" != "$before" ]; then
+            echo "Made compose/$path readable by all users, so that its container can read it."
+        fi
     done
 }
 

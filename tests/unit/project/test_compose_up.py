@@ -103,3 +103,9 @@ def test_only_the_monitoring_files_of_a_private_checkout_become_readable(tmp_pat
     result = _compose_up(tmp_path, "nothing", 0, f"--directory={tmp_path}", COMPOSE_FILE=files)
     assert result.returncode == 0, result.stderr
     assert {path for path in compose.rglob("*") if path.stat().st_mode & stat.S_IROTH} == mounted
+    printed = re.findall(r"Made (\S+) readable", result.stdout)
+    assert {tmp_path / name for name in printed} == mounted
+
+    (compose / "prometheus.yml").chmod(0o640)
+    result = _compose_up(tmp_path, "nothing", 0, f"--directory={tmp_path}", COMPOSE_FILE=files)
+    assert re.findall(r"Made (\S+) readable", result.stdout) == ["compose/prometheus.yml"]

@@ -1,3 +1,4 @@
+# `make compose-up` makes this file readable by all users of the host, with any password in it.
 apiVersion: 1
 datasources:
   - name: Prometheus
