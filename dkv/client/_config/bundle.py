@@ -10,12 +10,14 @@ A bundle contains, in this order:
 """
 
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv._errors import Code
+from dkv._errors import Code, Misconfigured
 from dkv._ids import parse_address, split_addresses
+from dkv._redaction import contains_secret_key
 from dkv._security.armor import decode_pem
 from dkv._security.certificate import (
     CERTIFICATE_PEM_LABEL,
@@ -30,6 +32,7 @@ from dkv._security.secrets import KEY_PEM_LABEL, decode_secret, derive_curve_pai
 from dkv._security.trust_file import AUTHORITY_PEM_LABEL, Trust, read_trust
 
 MAX_BUNDLE_BYTES = 64 * 1024
+_HEADER = "# dkv bundle of the "
 _ENDPOINTS = "endpoints:"
 _REQUIRED_PEM_LABELS = (CERTIFICATE_PEM_LABEL, KEY_PEM_LABEL, AUTHORITY_PEM_LABEL)
 
@@ -53,7 +56,7 @@ class BundleText:
 
 def text_or_path(bundle: str | bytes | Path | BundleText) -> BundleText | str:
     """Classify a bundle argument: return contents as `BundleText`, and a path as a string."""
-    if isinstance(bundle, str) and "-----BEGIN " in bundle:
+    if isinstance(bundle, str) and ("-----BEGIN" in bundle or bundle.startswith(_HEADER)):
         return BundleText(bundle.encode(errors="replace"))
     if isinstance(bundle, bytes):
         return BundleText(bundle)
@@ -79,6 +82,11 @@ class Bundle(NamedTuple):
 
     def __repr__(self) -> str:
         return f"<bundle {self.path}>"
+
+    def check_layout(self) -> None:
+        """Raise `CorruptFileError` if reformatting has hidden the endpoints, which are needed."""
+        if not self.endpoints and _ENDPOINTS.encode() in self.text and _is_reformatted(self.text):
+            raise _reformatted_error(self.path)
 
     def identity(
         self, now_s: int, passphrase: str | None = None, roles: tuple[str, ...] = CLIENT_ROLES
@@ -141,11 +149,36 @@ def load_bundle(source: str | Path | BundleText) -> Bundle:
         Misconfigured: An endpoint is invalid.
     """
     path = Path(source) if isinstance(source, str) else source
-    label = str(path)
     if isinstance(path, BundleText):
         text = path.content
     else:
         text = read_file(path, private=True, max_bytes=MAX_BUNDLE_BYTES)
+    try:
+        return _parse_bundle(path, text)
+    except Misconfigured as error:
+        if _is_reformatted(text):
+            raise _reformatted_error(path) from error
+        raise
+
+
+def _is_reformatted(text: bytes) -> bool:
+    """Return whether the text has a key that is not laid out as in a file, or only a first line."""
+    lines = text.decode(errors="replace").strip().splitlines()
+    if len(lines) == 1 and lines[0].startswith(_HEADER):
+        return True
+    is_intact = any(re.fullmatch(r"-----BEGIN [A-Z ]+ KEY-----\s*", line) for line in lines[:-1])
+    return not is_intact and contains_secret_key("".join(lines))
+
+
+def _reformatted_error(path: Path | BundleText) -> CorruptFileError:
+    return CorruptFileError(
+        f"{path} has lost its line breaks, or has been indented or encoded; pass the contents of "
+        "the bundle file unchanged, and in a shell, put the variable in double quotes"
+    )
+
+
+def _parse_bundle(path: Path | BundleText, text: bytes) -> Bundle:
+    label = str(path)
     if not is_bundle(text):
         raise CorruptFileError(
             f"{path} is not a bundle (a file containing a certificate, its private key and the "
@@ -183,7 +216,7 @@ def format_bundle(
         trust: The cluster's trust file.
         endpoints: The node addresses to include, if any.
     """
-    header = f"# dkv bundle of the {certificate.role} {certificate.name}: keep it secret\n"
+    header = f"{_HEADER}{certificate.role} {certificate.name}: keep it secret\n"
     if endpoints:
         header += f"{_ENDPOINTS} {','.join(endpoints)}\n"
     return b"\n".join((header.encode(), certificate.text, key_text, trust.text))

@@ -17,7 +17,7 @@ from dkv._security.certificate import CLIENT_ROLES, Certificate
 from dkv._security.errors import CertificateError
 from dkv._security.identity import load_identity
 from dkv._security.trust_file import Trust
-from dkv.client._config.bundle import BundleText, load_bundle, text_or_path
+from dkv.client._config.bundle import Bundle, BundleText, load_bundle, text_or_path
 
 FilePath = str | Path
 
@@ -64,7 +64,7 @@ class CredentialFiles:
         bundle: The path or contents of a bundle, which combines the three files (`bundle.py`).
 
     Attributes:
-        endpoints: The bundle's endpoints, once it has been loaded.
+        bundle: The bundle, once it has been loaded.
         loaded: The most recent valid credentials.
         certificate: The client's certificate, if it has one.
         trust: The trust file that was loaded with it.
@@ -105,7 +105,7 @@ class CredentialFiles:
             if insecure or self._bundle_text
             else tuple(Path(path) for path in files if path is not None)
         )
-        self.endpoints: tuple[str, ...] = ()
+        self.bundle: Bundle | None = None
         self._passphrase = passphrase
         self._roles = roles
         self._loaded_versions: list[FileVersion] = []
@@ -131,7 +131,7 @@ class CredentialFiles:
         if isinstance(trust_source, BundleText) or len(self._paths) == 1:
             bundle = load_bundle(trust_source)
             identity = bundle.identity(now_s, self._passphrase, self._roles)
-            self.endpoints = bundle.endpoints
+            self.bundle = bundle
         else:
             cert, key = self._paths[:2]
             identity = load_identity(

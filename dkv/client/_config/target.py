@@ -85,6 +85,7 @@ def find_target(
         Misconfigured: A source is invalid, or contradicts itself or another source.
     """
     target = Context("", ())
+    bundles = []
     for origin, source in _iter_sources(options):
         target = _with_credentials(target, source)
         if not target.endpoints:
@@ -95,12 +96,15 @@ def find_target(
                     if isinstance(source.bundle, str)
                     else source.bundle
                 )
-                endpoints = load_bundle(bundle).endpoints
+                bundles.append(load_bundle(bundle))
+                endpoints = bundles[-1].endpoints
             if endpoints:
                 _check_cluster(target, source, origin)
             target = target._replace(endpoints=endpoints)
         if target.endpoints and target.has_credentials:
             break
+    if bundles and not target.endpoints:
+        bundles[0].check_layout()
     return target
 
 

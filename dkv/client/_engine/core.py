@@ -119,7 +119,9 @@ class Engine:
         # log a warning for any other request.
         self._may_list_members = "node" not in roles
         self._files.load(int(now_s()))
-        addresses = addresses or list(self._files.endpoints)
+        if not addresses and self._files.bundle:
+            self._files.bundle.check_layout()
+            addresses = list(self._files.bundle.endpoints)
         if not addresses:
             raise Misconfigured(
                 f"{bundle} contains no endpoints; pass the address of at least one node as "

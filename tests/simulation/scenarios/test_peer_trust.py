@@ -489,6 +489,38 @@ def test_leader_ignores_clone_of_active_node(seed: int) -> None:
     assert world.is_serving()
 
 
+def find_clone_warnings(world: World, name: str) -> list[str]:
+    lines = world.nodes[name].log_lines
+    return [line.message for line in lines if line.reason == "duplicate_process"]
+
+
+@pytest.mark.ci
+def test_clone_is_logged_once_a_minute() -> None:
+    world = World(1)
+    leader = world.serve()
+    original = next(name for name in world.names if name != leader)
+    for _ in range(70):
+        announce_clone(world, original)
+        world.run(SECOND)
+    warnings = find_clone_warnings(world, leader)
+    assert len(warnings) == 2
+    assert f"two processes are running as member {original}" in warnings[0]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("uptime_s", [1, 8])
+def test_restarts_are_not_logged_as_a_clone(uptime_s: int) -> None:
+    world = World(1)
+    leader = world.serve()
+    follower = next(name for name in world.names if name != leader)
+    for _ in range(16 // uptime_s):
+        announce_clone(world, follower)  # This stands for a late frame of an earlier process.
+        world.run(uptime_s * SECOND)
+        world.restart(follower)
+    world.run(2 * SECOND)
+    assert not any(find_clone_warnings(world, name) for name in world.names)
+
+
 @pytest.mark.parametrize("clone_joins", [False, True])
 @pytest.mark.parametrize("seed", seeds(3))
 def test_original_recovers_after_clone_exits(seed: int, clone_joins: bool) -> None:

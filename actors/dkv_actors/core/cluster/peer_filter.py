@@ -28,11 +28,13 @@ One compromised member must not be able to stop a node that has data. So Removed
 when it comes from a majority of the other voters, and DiskReplaced from a majority of all voters.
 """
 
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
 from dkv._errors import EvictedError, ExitCode, FatalError
 from dkv._ids import UNKNOWN
+from dkv._limits import SECOND
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.cluster.identity import ClusterIdentity
 from dkv_actors.core.messages.address import Local, Peer
@@ -72,6 +74,10 @@ _LEADER_OR_CANDIDATE_TYPES = frozenset(
 )
 # These messages count towards a majority.
 _QUORUM_TYPES = frozenset({AppendAccepted, HeartbeatResponse, PreVoteResponse, VoteResponse})
+# After a restart, two processes seem active for about one election timeout, plus the time that the
+# old one's frames are still on their way. A clone is reported after this many of the longest.
+_DUPLICATE_ELECTION_TIMEOUTS = 5
+_DUPLICATE_WARNING_INTERVAL_US = 60 * SECOND
 
 
 class SenderStatus(Enum):
@@ -172,6 +178,15 @@ class _VerifiedSender(NamedTuple):
     peer: Peer
 
 
+@dataclass
+class _Overlap:
+    """A period in which one process of a member is active, and others keep being rejected."""
+
+    active_boot_id: int
+    last_rejection_us: int
+    next_warning_us: int
+
+
 class PeerFilter:
     """Checks the envelopes of incoming frames, and creates the envelopes of outgoing frames.
 
@@ -189,6 +204,7 @@ class PeerFilter:
         self._address_book = address_book
         self._classifier = SenderClassifier(raft, address_book)
         self._verified_senders: dict[str, _VerifiedSender] = {}
+        self._overlaps: dict[str, _Overlap] = {}
         self._last_response_us: dict[tuple[str, type[Message]], int] = {}
         # The names of the members that have sent this node DiskReplaced or Removed.
         self._replacement_reporters: set[str] = set()
@@ -295,6 +311,7 @@ class PeerFilter:
             self._verified_senders.pop(sender.name, None)
             return self._reject_wrong_disk(status, sender, envelope, messages)
         if self._is_duplicate_process(sender):
+            self._warn_if_cloned(sender.name)
             return self._drop("peer_duplicate_process")
 
         self.replaced_disks.pop(sender.name, None)
@@ -320,6 +337,30 @@ class PeerFilter:
             return False
         idle_us = self._raft.now.us - self.last_contact_us[sender.name]
         return idle_us < self._raft.timing.election_us_min
+
+    def _warn_if_cloned(self, name: str) -> None:
+        """Note a duplicate's frame, and warn if both processes outlast what a restart explains."""
+        raft = self._raft
+        now_us = raft.now.us
+        patience_us = _DUPLICATE_ELECTION_TIMEOUTS * raft.timing.election_us_max
+        boot_id = self._verified_senders[name].peer.boot_id
+        overlap = self._overlaps.get(name)
+        if (
+            overlap is None
+            or overlap.active_boot_id != boot_id
+            or now_us - overlap.last_rejection_us > patience_us
+        ):
+            overlap = self._overlaps[name] = _Overlap(boot_id, now_us, now_us + patience_us)
+        overlap.last_rejection_us = now_us
+        if now_us >= overlap.next_warning_us:
+            overlap.next_warning_us = now_us + _DUPLICATE_WARNING_INTERVAL_US
+            message = (
+                f"two processes are running as member {name}, each with a copy of its data "
+                f"directory; stop the clone, and do not restart the original {name} until then "
+                "(see DkvDuplicateNode in docs/operations/runbooks.md)"
+            )
+            line = LogLine(severity="warning", reason="duplicate_process", message=message)
+            raft.send(Local.EVENT_LOOP, line)
 
     def _filter_messages(
         self, envelope: Envelope, key: bytes, messages: list[Message]

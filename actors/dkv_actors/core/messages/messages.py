@@ -876,6 +876,7 @@ Reason = Literal[
     "disk_replaced",  # a member restarted with an empty or different data directory
     "disk_slow",  # this node's disk has delayed an election
     "disk_stalled",  # this node gave up leadership, because a component is stalled or far too slow
+    "duplicate_process",  # two processes keep running as one member; one of them is a clone
     "election",  # this node starts an election; the message gives the cause
     "etcd",  # an event at the etcd port, such as its start, its exit or a security warning
     "evicted",  # the cluster no longer accepts this node's data, so the node restarts to rejoin

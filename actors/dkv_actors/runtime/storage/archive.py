@@ -107,8 +107,9 @@ def _rotate_archives(staging_dir: Path) -> Path:
 
 
 def _unwritable_error(directory: Path, error: OSError) -> FatalError:
+    cause = f"{error.filename}: {error.strerror}" if error.filename else error.strerror
     message = (
-        f"cannot archive the old data files in {directory}: {error.strerror}; check the disk and "
-        "the directory's permissions"
+        f"cannot archive the old data files in {directory}: {cause}; check the disk and the "
+        "permissions"
     )
     return FatalError(ExitCode.DISK_UNWRITABLE, message)

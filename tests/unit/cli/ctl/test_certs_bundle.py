@@ -60,7 +60,7 @@ def test_bundle_is_private_and_equivalent_to_separate_files(
     assert BUNDLE.read_bytes().endswith(b"\n".join(path.read_bytes() for path in separate_files))
     files = bundle_credentials(BUNDLE)
     assert files.load(now()) == CredentialFiles(*separate_files).load(now())
-    assert files.endpoints == ("a:1", "b:2", "[::1]:3")
+    assert files.bundle.endpoints == ("a:1", "b:2", "[::1]:3")
     assert "SECRET" not in repr(load_bundle(BUNDLE))
 
 

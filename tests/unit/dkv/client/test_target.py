@@ -6,12 +6,16 @@ are two clusters.
 
 import json
 import os
+import textwrap
+import traceback
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
+from dkv._redaction import contains_secret_key
 from dkv.client import AsyncClient, Client, Misconfigured
 from dkv.client._config.contexts import Context
 from dkv.client._config.target import TargetOptions, find_target
@@ -102,6 +106,35 @@ def test_client_without_arguments_reports_misconfiguration(
     set_variables(monkeypatch, variables)
     with pytest.raises(Misconfigured, match=message):
         Client()
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("reformat", "has_credentials"),
+    [
+        pytest.param(lambda text: " ".join(text.split()), True, id="spaces"),
+        pytest.param(lambda text: text.replace("\n", ""), True, id="joined"),
+        pytest.param(lambda text: textwrap.indent(text, "  "), True, id="indented"),
+        pytest.param(lambda text: text.replace("\n", "\\n"), False, id="escaped"),
+        pytest.param(lambda text: "\n".join(text.split()), False, id="split"),
+        pytest.param(lambda text: text.splitlines()[0], False, id="first line"),
+    ],
+)
+def test_reformatted_bundle_is_named_as_the_cause(
+    monkeypatch: pytest.MonkeyPatch, reformat: Callable[[str], str], has_credentials: bool
+) -> None:
+    original = Path("a/full").read_text()
+    text = reformat(original)
+    monkeypatch.setenv("DKVCTL_BUNDLE", text)
+    for arguments in ({}, {"bundle": text}):
+        with pytest.raises(Misconfigured, match="lost its line breaks") as caught:
+            Client(**arguments)
+        assert not contains_secret_key("".join(traceback.format_exception(caught.value)))
+    if has_credentials:
+        assert describe_client(endpoints="x:1", bundle=text) == "x:1 writer"
+        use_context("a")
+        assert describe_client() == "a-context:1 writer"
+    assert describe_client(bundle=original.replace("\n", "\r\n")) == "a-bundle:1 writer"
 
 
 def test_explicit_arguments_ignore_environment_and_context(

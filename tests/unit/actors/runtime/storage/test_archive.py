@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from dkv._errors import FatalError
 from dkv._ids import ClusterSeed
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState
 from dkv_actors.core.messages.entries import genesis
@@ -78,3 +79,11 @@ def test_new_files_do_not_overwrite_interrupted_archive(
     assert archive.archive_evicted(tmp_path) == tmp_path / "former/1"
     assert (tmp_path / "former/1/state.db").read_text() == "7"
     assert (tmp_path / "state.db").read_text() == "8"
+
+
+@pytest.mark.usefixtures("enforced_permissions")
+def test_error_names_the_directory_that_cannot_be_listed(tmp_path: Path) -> None:
+    (tmp_path / "former").mkdir(mode=0)
+    with pytest.raises(FatalError, match=f"{tmp_path}/former: Permission denied"):
+        archive.archive_evicted(tmp_path)
+    (tmp_path / "former").rmdir()
