@@ -466,6 +466,8 @@ class RetryEngine:
                     group, partial(Unavailable, Code.CONNECTION_LOST, "watch interrupted")
                 )
                 continue
+            # The first call speaks for all, because `Call.hold_back` gives each barrier its own
+            # groups. In a group with an ordinary write, a cleanup could skip its barrier.
             if (barrier := group.calls[0].barrier) and not self._session.has_passed(barrier):
                 self._enqueue(group, self._held_back)
                 continue

@@ -1,6 +1,7 @@
 """Mutants of the recipes: at least one for each combination of a recipe and a fault."""
 
 from dkv.client import AsyncLease
+from dkv.client._engine.grouping import Call
 from dkv.client._engine.retries import RetryEngine
 from dkv.recipes import AsyncCache, AsyncJob, AsyncLeaderTask, AsyncRegistration, AsyncWorkQueue
 from dkv.recipes import _permit as permit
@@ -242,6 +243,12 @@ RECIPES = (
         "All writes wait behind the cleanup of a cancelled `acquire`, so further ones time out.",
         lambda _seed: interrupted_waits.test_cancelled_acquire_delays_no_other_lock(),
         (Edit(RetryEngine, "flush", "self._held_back", "self._session_queue"),),
+    ),
+    Mutant(
+        "cleanup_joins_an_ordinary_write",
+        "A cleanup shares a message with another write, and so overtakes its grant.",
+        lambda _seed: interrupted_waits.test_cleanup_shares_no_message_with_an_ordinary_write(),
+        (Edit(Call, "hold_back", "self.kind != UNBATCHED", "False"),),
     ),
     Mutant(
         "cache_applies_half_a_revision",

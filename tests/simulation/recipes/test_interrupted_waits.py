@@ -211,6 +211,23 @@ def test_cleanup_does_not_wait_for_later_writes() -> None:
         assert client.run(client.kv.lock("second").holder())
 
 
+def test_cleanup_shares_no_message_with_an_ordinary_write() -> None:
+    """Only a message's first call is checked for a barrier."""
+
+    async def delete_and_cancel() -> None:
+        acquire = asyncio.create_task(client.kv.lock("lock", ttl=_TTL_S).acquire())
+        await asyncio.sleep(0.001)
+        delete = asyncio.create_task(client.kv.delete("other"))
+        acquire.cancel()
+        await asyncio.wait([acquire, delete])
+
+    with _simulate() as (world, client, link):
+        link.start_slow_write(300 * MS)
+        client.run(delete_and_cancel())
+        world.run(SECOND)
+        _assert_nothing_is_held(world, client)
+
+
 def test_cancelled_claim_does_not_count_as_an_attempt() -> None:
     for point in count():
         with _simulate() as (world, client, link):
