@@ -25,6 +25,11 @@ def test_work_gets_done_in_the_worst_promised_conditions(workload: Workload) -> 
     workload(Conditions(1, 5, 10 * MBIT, 150 * MS, faults=("dead",), via_follower=True))
 
 
+@pytest.mark.nightly
+def test_renewals_may_go_to_a_slower_node_than_the_puts() -> None:
+    workloads.lone_renewals(Conditions.generate(109_000_015))
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize("fault", FAULTS)
 def test_broken_member_does_not_stop_the_largest_write(fault: str) -> None:

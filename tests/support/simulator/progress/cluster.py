@@ -26,9 +26,9 @@ _OVERHEAD_BYTES_PER_S = 8 * KIB
 SLOWEST_SYNC_US = 600 * MS
 _FAST_SYNC_US = (200, 3 * MS)
 _CHECKPOINT_INTERVALS = (20, 40)  # Far shorter than a real log's, so that each run has some.
-# A write may wait for the log's previous turn. Each turn syncs log.db and the watermark, and a
-# checkpoint adds three syncs.
-_SYNCS_PER_WRITE = 10
+SYNCS_PER_TURN = 2  # Each turn of the log syncs log.db and the watermark.
+# A write may wait for the log's previous turn, and a checkpoint adds three syncs to a turn.
+_SYNCS_PER_WRITE = 2 * (SYNCS_PER_TURN + 3)
 
 
 def _fill_disk(world: World, name: str) -> None:

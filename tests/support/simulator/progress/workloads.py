@@ -27,7 +27,13 @@ from dkv_actors.core.raft.settings import LogRetention
 from dkv_actors.core.timing import STALL_US
 from dkv_actors.gateway.watches import WATCH_LEADERLESS_US
 from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_OPERATIONS
-from tests.support.simulator.progress.cluster import FAULTS, MBIT, Cluster, Conditions
+from tests.support.simulator.progress.cluster import (
+    FAULTS,
+    MBIT,
+    SYNCS_PER_TURN,
+    Cluster,
+    Conditions,
+)
 
 
 def largest_write(conditions: Conditions) -> None:
@@ -136,7 +142,11 @@ def lone_renewals(conditions: Conditions) -> None:
         renewal_us = measure_us(lambda: kv.lease_renew(lease))
         # A renewal that joins the crowd's is delayed by no more than it takes itself.
         limit_us = (2 if crowd_size else 1.1) * put_us + 5 * MS
-        limit_us += conditions.slowest_sync_us
+        # A call can fall into step with the bystander, and always wait for the log's previous turn.
+        # On unequal disks, the puts may also go to faster nodes than the renewals, so only those
+        # have to wait for a turn of their own on the slowest disk.
+        turns = 2 if conditions.has_unequal_disks else 1
+        limit_us += turns * SYNCS_PER_TURN * conditions.slowest_sync_us
         cluster.require(renewal_us <= limit_us, f"renewal: {renewal_us} µs, put: {put_us} µs")
 
         log = world.nodes[cluster.leader].raft.log
