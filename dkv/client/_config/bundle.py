@@ -85,7 +85,9 @@ class Bundle(NamedTuple):
 
     def check_layout(self) -> None:
         """Raise `CorruptFileError` if reformatting has hidden the endpoints, which are needed."""
-        if not self.endpoints and _ENDPOINTS.encode() in self.text and _is_reformatted(self.text):
+        if self.endpoints or (marker := _ENDPOINTS.encode()) not in self.text:
+            return
+        if re.search(rb"(?m)^[ \t]+" + marker, self.text) or _is_reformatted(self.text):
             raise _reformatted_error(self.path)
 
     def identity(
@@ -172,8 +174,8 @@ def _is_reformatted(text: bytes) -> bool:
 
 def _reformatted_error(path: Path | BundleText) -> CorruptFileError:
     return CorruptFileError(
-        f"{path} has lost its line breaks, or has been indented or encoded; pass the contents of "
-        "the bundle file unchanged, and in a shell, put the variable in double quotes"
+        f"{path} has lost its line breaks, or has been indented or encoded; pass on the original "
+        "bundle unchanged, which in a shell needs double quotes around a variable"
     )
 
 

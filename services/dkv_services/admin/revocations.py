@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from dkv._errors import after_change
 from dkv._host.clock import now_ms
-from dkv._host.files import exists
 from dkv._security.certificate import Certificate
 from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv._security.trust_file import load_trust
@@ -19,6 +18,7 @@ from dkv.client._config.caller_identity import CallerIdentity, read_signed_certi
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from dkv_services.certs.authority import AUTHORITY_DAYS, DAY_S
 from dkv_services.certs.directory import SERVER, CertificateDirectory
+from dkv_services.certs.planted_files import has_own_file
 from dkv_services.certs.revocation_file import RevocationRecord
 from dkv_services.formatting.text import join_sentences
 from dkv_services.tool_errors import AccessDeniedError, NotFoundError, PreconditionError, ToolError
@@ -81,7 +81,7 @@ class RevocationResult(NamedTuple):
 
 def contains_authority(directory: Path, trust_domain: bytes) -> bool:
     """Return whether `directory` holds the CA of this trust domain."""
-    has_key = exists(directory / AUTHORITY_KEY_FILE)
+    has_key = has_own_file(directory / AUTHORITY_KEY_FILE)
     return has_key and load_trust(directory / "trust").domain == trust_domain
 
 

@@ -58,7 +58,7 @@ from dkv_services.certs.authority import (
     create_authority,
     load_authority,
 )
-from dkv_services.certs.planted_files import has_own_file, list_own_files
+from dkv_services.certs.planted_files import has_own_file, is_planted, list_own_files
 from dkv_services.certs.revocation_file import (
     REVOCATION_FILE,
     RevocationRecord,
@@ -259,6 +259,7 @@ class CertificateDirectory:
         if has_own_file(path):
             archive = self.path / "retired" / fingerprint(self.trust().authority_keys[-1])
             archive.mkdir(parents=True, exist_ok=True)
+            has_own_file(archive)  # It may have been planted since the directory was opened.
             targets = (archive / (f"{path.name}.{n}" if n else path.name) for n in count())
             path.replace(next(target for target in targets if not exists(target)))
 
@@ -565,7 +566,10 @@ class CertificateDirectory:
         authorities = self.trust().authority_keys
         for path in list_matching(self.path, "*.cert"):
             if path.name.startswith(file_stem(name)) and is_file(path):
-                # Skipping an unreadable file would hide its key from a revocation or a rotation.
+                # Skipping one of the CA's own files would hide its key from a revocation or a
+                # rotation, so it is an error if that is unreadable.
+                if not os.access(path, os.R_OK) and is_planted(path):
+                    continue
                 content = read_unchecked(path)
                 with suppress(CertificateError):
                     certificate = read_certificate(content, authorities, str(path))

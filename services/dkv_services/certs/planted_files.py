@@ -21,20 +21,22 @@ def has_own_file(path: Path) -> bool:
         if (status := entry.check()) is not None and entry.is_planted(status):
             raise PlantedError(entry.path, status)
     except PlantedError as error:
-        raise CertificateError(
-            f"cannot use CA directory {path.parent}: {error.strerror}"
-        ) from error
+        message = f"cannot use CA directory {path.parent}: {error.strerror}"
+        raise CertificateError(f"{message}, together with the CA's other files") from error
     return status is not None
 
 
 def list_own_files(directory: Path, *patterns: str) -> list[Path]:
     """Like `list_matching`, but pass over what other users may have planted."""
-    return [path for path in list_matching(directory, *patterns) if not _is_planted(path)]
+    return [path for path in list_matching(directory, *patterns) if not is_planted(path)]
 
 
-def _is_planted(path: Path) -> bool:
+def is_planted(path: Path) -> bool:
+    """Return whether another user may have planted a file."""
     try:
         has_own_file(path)
     except CertificateError:
         return True
+    except OSError:  # Whoever needs the file will report why it cannot be reached.
+        pass
     return False

@@ -8,11 +8,11 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv._host.files import exists
 from dkv._limits import MIB
 from dkv._security.certificate import Certificate
 from dkv._security.errors import CertificateError
 from dkv._security.files import read_file
+from dkv_services.certs.planted_files import has_own_file
 from dkv_services.certs.writing import replace_file
 
 REVOCATION_FILE = "revoked"
@@ -43,7 +43,7 @@ class RevocationRecord(NamedTuple):
 def read_revocations(directory: Path) -> list[RevocationRecord]:
     """Like `read_revocation_file`, for a CA's directory, which may not have the file yet."""
     path = directory / REVOCATION_FILE
-    return read_revocation_file(path) if exists(path) else []
+    return read_revocation_file(path) if has_own_file(path) else []
 
 
 def read_revocation_file(path: Path) -> list[RevocationRecord]:

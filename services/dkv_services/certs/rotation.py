@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from dkv._host.files import exists, is_file, list_matching
+from dkv._host.files import exists, is_file
 from dkv._host.output_files import remove_abandoned_temp_files
 from dkv._security.certificate import CLIENT_ROLES, Certificate, fingerprint, read_certificate
 from dkv._security.errors import CertificateError
@@ -40,7 +40,7 @@ from dkv_services.certs.directory import (
     IssueResult,
     lifetime_days,
 )
-from dkv_services.certs.planted_files import has_own_file
+from dkv_services.certs.planted_files import has_own_file, list_own_files
 from dkv_services.certs.provisioning import create_x509_issuer, describe_result
 from dkv_services.certs.rotation_file import RotationProgress, read_progress
 from dkv_services.certs.writing import generate_curve_pair, replace_file, write_secret
@@ -244,13 +244,13 @@ class _Rotation:
 
     def _retire_old_files(self) -> None:
         directory = self._directory
-        for path in filter(is_file, list_matching(directory.path, "*.cert")):
+        for path in filter(is_file, list_own_files(directory.path, "*.cert")):
             content = read_unchecked(path)
             with suppress(CertificateError):  # Only the old CA's certificates pass.
                 read_certificate(content, self._trust.authority_keys[1:])
                 directory.retire(path)
         # A key that stayed without a certificate could later be certified by the new CA.
-        for path in list_matching(directory.path, "*.key", "*.key.next"):
+        for path in list_own_files(directory.path, "*.key", "*.key.next"):
             certificates = (path.with_suffix(".cert"), path.with_suffix(".crt"))
             is_used = path == self._authority_path or any(map(exists, certificates))
             if not is_used and is_file(path) and KEY_PEM_LABEL.encode() in read_unchecked(path):

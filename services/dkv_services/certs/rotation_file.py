@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv._host.files import exists
 from dkv._security.errors import CertificateError
 from dkv._security.files import read_file
+from dkv_services.certs.planted_files import has_own_file
 from dkv_services.certs.writing import replace_file
 
 STEPS = ("start", "clients", "nodes", "finish")
@@ -40,7 +40,7 @@ def read_progress(directory: Path) -> RotationProgress:
         CertificateError: The file is malformed.
     """
     path = directory / PROGRESS_FILE
-    if not exists(path):
+    if not has_own_file(path):
         return RotationProgress()
     step, _, state = read_file(path).decode(errors="replace").strip().partition(" ")
     if step not in STEPS or state not in ("begun", "done"):

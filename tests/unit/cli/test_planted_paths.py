@@ -21,6 +21,7 @@ from dkv_services.admin.contexts import save_context
 from dkv_services.backup.directory_store import DirectoryStore
 from dkv_services.backup.object_store import StorageDeniedError
 from dkv_services.certs.directory import CertificateDirectory
+from dkv_services.certs.revocation_file import read_revocations
 from dkv_services.local import cluster
 from tests.support.certificates.certs_cli import CertsCli
 from tests.support.host.strangers import REFUSAL, STRANGER, give_away, shared_directory
@@ -111,14 +112,25 @@ def test_key_that_is_planted_while_the_ca_is_open_is_refused() -> None:
             ca.certify("n2", "node")
 
 
+def test_revocations_that_a_stranger_has_planted_are_not_read() -> None:
+    Path("tmp/revoked").write_text("web 999999999999999 -\n")
+    give_away("tmp/revoked")
+    with pytest.raises(CertificateError, match=REFUSAL):
+        read_revocations(Path("tmp"))
+
+
 def test_ca_ignores_a_strangers_other_files() -> None:
-    for name in ("notes.txt", "tls.key", "tls.cert", "other.etcd.crt"):
-        Path("tmp", name).write_text("unrelated")
-        give_away(Path("tmp", name))
+    CertsCli(Path("other")).run_ok("cluster", "theirs", "--etcd")
+    for name in ("theirs.key", "theirs.cert", "theirs.etcd.crt"):
+        give_away(shutil.copy(f"other/{name}", "tmp"))
+    give_away(shutil.copy("other/admin.key", "tmp/lone.key"))
     certs = CertsCli(Path("tmp"))
     certs.run_ok("cluster", "n1", "--etcd")
     certs.run_ok("renew")
     certs.run_ok("rotate", "start")
+    for step in ("clients", "nodes", "finish"):
+        certs.run_ok("rotate", step, "--force")
+    assert Path("tmp/lone.key").exists()
 
 
 def test_contexts(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -115,6 +115,7 @@ def test_client_without_arguments_reports_misconfiguration(
         pytest.param(lambda text: " ".join(text.split()), True, id="spaces"),
         pytest.param(lambda text: text.replace("\n", ""), True, id="joined"),
         pytest.param(lambda text: textwrap.indent(text, "  "), True, id="indented"),
+        pytest.param(lambda text: text.replace("endpoints:", " endpoints:"), True, id="one line"),
         pytest.param(lambda text: text.replace("\n", "\\n"), False, id="escaped"),
         pytest.param(lambda text: "\n".join(text.split()), False, id="split"),
         pytest.param(lambda text: text.splitlines()[0], False, id="first line"),
