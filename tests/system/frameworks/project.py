@@ -57,7 +57,8 @@ class Replica:
 
     def is_gone(self) -> bool:
         """Whether all of the replica's processes have exited."""
-        self.process.poll()
+        if self.process.poll() is None:
+            return False
         states = subprocess.check_output(["ps", "-e", "-o", "pgid=,state="], text=True)
         return not re.search(rf"^ *{self.process.pid} +[^Z ]", states, re.MULTILINE)
 
