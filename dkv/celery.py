@@ -14,6 +14,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from copy import copy
 from functools import partial
 from typing import Any
 
@@ -161,6 +162,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         else:
             # Monitoring tools wrap `apply_entry`, and take each call for a new run.
             self._applied_runs[entry.name] = due_s
+            _unshare_headers(entry)
             self.apply_entry(entry)
         if self._send_error:
             raise self._send_error
@@ -257,6 +259,13 @@ def _defer_signals() -> Iterator[threading.Event]:
             signal.signal(signum, handler)
         for number in pending:
             signal.raise_signal(number)
+
+
+def _unshare_headers(entry: Any) -> None:
+    """Keep the headers that a tool adds to one entry, for its retries, from all the others."""
+    entry.options = dict(entry.options)
+    if "headers" in entry.options:
+        entry.options["headers"] = copy(entry.options["headers"])
 
 
 def _read_setting(settings: Any, name: str, default: Any = None) -> Any:

@@ -2,6 +2,7 @@
 
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -221,29 +222,40 @@ def test_send_that_outlasts_its_lease_keeps_its_turn_and_is_recorded(
 
 
 @requires("sentry_sdk")
+@pytest.mark.parametrize("options", [{"queue": "shop"}, {"headers": {"team": "shop"}}])
 def test_sentry_gets_one_check_in_for_each_run(
-    start_beat: StartBeat, kv: Client, memory: MemoryCluster, monkeypatch: pytest.MonkeyPatch
+    start_beat: StartBeat,
+    kv: Client,
+    memory: MemoryCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    options: dict[str, Any],
 ) -> None:
+    """Both entries have the same `options` object, to which Sentry adds its headers."""
     import sentry_sdk
     from sentry_sdk.integrations.celery import CeleryIntegration
 
-    check_in = Mock(side_effect=["first", "second"])
-    monkeypatch.setattr("sentry_sdk.integrations.celery.beat.capture_checkin", check_in)
-    check_in_ids = []
+    check_ins = Counter[str]()
+    sends: dict[str, list[str]] = {"a": [], "b": []}
 
-    def send(*_args: Any, headers: dict[str, Any], **_options: Any) -> None:
-        check_in_ids.append(headers["sentry-monitor-check-in-id"])
-        if len(check_in_ids) == 1:
+    def check_in(monitor_slug: str, **_options: Any) -> str:
+        check_ins[monitor_slug] += 1
+        return f"{monitor_slug}{check_ins[monitor_slug]}"
+
+    def send(name: str, *_args: Any, headers: dict[str, Any], **_options: Any) -> None:
+        sends[name].append(headers["sentry-monitor-check-in-id"])
+        if len(sends[name]) == 1:
             raise ConnectionError
 
+    monkeypatch.setattr("sentry_sdk.integrations.celery.beat.capture_checkin", check_in)
     integration = CeleryIntegration(monitor_beat_tasks=True)
     client = sentry_sdk.Client(integrations=[integration], default_integrations=False)
     monkeypatch.setattr(sentry_sdk.get_global_scope(), "client", client)
-    start_beat({"orders": DAY}, result_expires=None).send_task.side_effect = send
+    entries = {name: {"task": name, "schedule": DAY, "options": options} for name in sends}
+    start_beat({}, beat_schedule=entries, result_expires=None).send_task.side_effect = send
     memory.advance(DAY)
-    wait_for_record(kv, "shop/orders", "failed")
+    wait_until(lambda: {*list_outcomes(kv, sends)} <= {"failed", "succeeded"}, "both were tried")
     memory.advance(10)
-    wait_for_record(kv, "shop/orders", "succeeded")
+    wait_until(lambda: {*list_outcomes(kv, sends)} == {"succeeded"}, "both tasks are sent")
     memory.advance(DAY)
-    wait_until(lambda: len(check_in_ids) == 3, "the next run is sent")
-    assert check_in_ids == ["first", "first", "second"]
+    wait_until(lambda: {*map(len, sends.values())} == {3}, "the next runs are sent")
+    assert sends == {"a": ["a1", "a1", "a2"], "b": ["b1", "b1", "b2"]}
