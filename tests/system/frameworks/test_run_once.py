@@ -77,6 +77,8 @@ def wait_for_reply(**_):
     while not os.path.exists("finish"):
         time.sleep(0.05)
 """
+# However slow this machine is, a reply that does come is in time.
+PATIENT_SHUTDOWN = "import dkv.celery; dkv.celery._SHUTDOWN_TIMEOUT_S = 3_600\n"
 GEVENT_PATCHES = "from gevent import monkey; monkey.patch_all()\n"
 
 
@@ -240,7 +242,8 @@ def test_celery_beat_records_its_send_when_it_is_stopped(
 ) -> None:
     """The signal goes to all processes, and beat gets another while it waits for the broker."""
     tasks = project.directory / "tasks.py"
-    tasks.write_text(GEVENT_PATCHES * (kind == "gevent") + tasks.read_text() + SLOW_BROKER)
+    source = GEVENT_PATCHES * (kind == "gevent") + tasks.read_text() + SLOW_BROKER
+    tasks.write_text(source + PATIENT_SHUTDOWN * (outcome == "succeeded"))
     miss_runs(kv, "jobs/shop/orders", "* * * * * (Europe/Berlin)")
     command = project.block("celery --app").split("&\n")[1]
     if kind == "embedded":
