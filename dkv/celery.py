@@ -56,6 +56,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         # For each entry, the due time of the last run that went through `apply_entry`.
         self._applied_runs: dict[str, float] = {}
         self._send_error: Exception | None = None
+        # On the instance, this also encloses the method of a subclass, and so sees its errors.
+        self.apply_async: Callable[..., Any] = self._apply_and_keep_error
         super().__init__(*args, **kwargs)
         self._prefix = _read_prefix(self.app.conf)
 
@@ -100,10 +102,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._resources.close()
         super().close()
 
-    def apply_async(self, *args: Any, **kwargs: Any) -> Any:
-        """Send an entry's task as plain beat does, and keep the error that `apply_entry` hides."""
+    def _apply_and_keep_error(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the class's `apply_async`, and keep the error that `apply_entry` hides."""
         try:
-            return super().apply_async(*args, **kwargs)
+            return type(self).apply_async(self, *args, **kwargs)  # type: ignore[misc]
         except Exception as error:
             self._send_error = error
             raise

@@ -151,6 +151,15 @@ def test_failure_to_send_is_retried_unless_the_setting_forbids_it(
     assert once.send_task.call_count == 1
 
 
+def test_error_of_an_overridden_apply_async_is_a_failure(
+    start_beat: StartBeat, kv: Client, memory: MemoryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start_beat({"orders": DAY}, beat_dkv_max_attempts=1)
+    monkeypatch.setattr("dkv.celery.Scheduler.apply_async", Mock(side_effect=ConnectionError))
+    memory.advance(DAY)
+    assert wait_for_record(kv, "shop/orders", "finished_at")["last_run"]["outcome"] == "failed"
+
+
 @pytest.fixture
 def reply(start_beat: StartBeat) -> Iterator[threading.Event]:
     """An event for which a hung send waits."""
