@@ -9,6 +9,7 @@ A bundle contains, in this order:
 - the trust file.
 """
 
+import codecs
 import os
 import re
 from collections.abc import Sequence
@@ -165,6 +166,8 @@ def load_bundle(source: str | Path | BundleText) -> Bundle:
 
 def _is_reformatted(text: bytes) -> bool:
     """Return whether the text has a key that is not laid out as in a file, or only a first line."""
+    if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return contains_secret_key(text.decode("utf-16", errors="replace"))
     lines = text.decode(errors="replace").strip().splitlines()
     if len(lines) == 1 and lines[0].startswith(_HEADER):
         return True

@@ -138,6 +138,12 @@ def test_reformatted_bundle_is_named_as_the_cause(
     assert describe_client(bundle=original.replace("\n", "\r\n")) == "a-bundle:1 writer"
 
 
+def test_bundle_in_utf_16_is_named_as_the_cause() -> None:
+    """Windows PowerShell's `>` writes this encoding."""
+    with pytest.raises(Misconfigured, match="indented or encoded"):
+        Client(bundle=Path("a/full").read_text().encode("utf-16"))
+
+
 def test_explicit_arguments_ignore_environment_and_context(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
