@@ -19,7 +19,7 @@ from dkv._security.identity import (
 from dkv._security.secrets import derive_curve_pair, is_encrypted, read_secret
 from dkv._security.trust_file import load_trust
 from dkv.client._config.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
-from dkv_services.certs.revocation_file import read_revocations
+from dkv_services.certs.revocation_file import read_revocation_file
 
 
 class KeyStatus(Enum):
@@ -62,7 +62,7 @@ def verify_file(path: Path, cacert: Path | None, now_s: int) -> VerifiedFile:
         result = VerifiedFile(certificate, _check_key(path, certificate))
     for directory in {path.parent, (cacert or path).parent}:
         file = directory / "revoked"
-        records = read_revocations(directory) if is_file(file) else []
+        records = read_revocation_file(file) if is_file(file) else []
         if any(record.covers(result.certificate) for record in records):
             raise CertificateError(
                 f"certificate {path} has been revoked, according to the revocation list in {file}; "

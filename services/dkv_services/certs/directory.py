@@ -392,7 +392,10 @@ class CertificateDirectory:
         self.authority()  # If the CA is unavailable, fail before renaming any file.
         passphrase = new_passphrase()  # Likewise if the user aborts the prompt.
         if has_own_file(self.cert_path(name)):
-            self.cert_path(name).replace(self.cert_path(f"{name}-{old.serial}"))
+            old_name = f"{name}-{old.serial}"
+            for path in (self.cert_path(old_name), self.key_path(old_name)):
+                has_own_file(path)  # A planted file must not stop this between the two renames.
+            self.cert_path(name).replace(self.cert_path(old_name))
             self._rename_key(name, old.serial)
         # If an earlier run was interrupted between the two renames, `certify` moves the old key.
         result = self.certify(name, old.role, days or lifetime_days(old), lambda: passphrase)
@@ -565,11 +568,11 @@ class CertificateDirectory:
         """Yield the certificates of one name or of all, including superseded ones."""
         authorities = self.trust().authority_keys
         for path in list_matching(self.path, "*.cert"):
+            # Skipping one of the CA's own files would hide its key from a revocation or a
+            # rotation, so it is an error if that is unreadable.
+            if not os.access(path, os.R_OK) and is_planted(path):
+                continue
             if path.name.startswith(file_stem(name)) and is_file(path):
-                # Skipping one of the CA's own files would hide its key from a revocation or a
-                # rotation, so it is an error if that is unreadable.
-                if not os.access(path, os.R_OK) and is_planted(path):
-                    continue
                 content = read_unchecked(path)
                 with suppress(CertificateError):
                     certificate = read_certificate(content, authorities, str(path))

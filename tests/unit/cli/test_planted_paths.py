@@ -17,6 +17,7 @@ from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_cli.exit_codes import Exit
 from dkv_cli.node.local import local
 from dkv_cli.node.recover import recover
+from dkv_services.admin.certificate_check import verify_file
 from dkv_services.admin.contexts import save_context
 from dkv_services.backup.directory_store import DirectoryStore
 from dkv_services.backup.object_store import StorageDeniedError
@@ -119,11 +120,31 @@ def test_revocations_that_a_stranger_has_planted_are_not_read() -> None:
         read_revocations(Path("tmp"))
 
 
+def test_key_is_not_half_replaced_if_a_stranger_has_taken_its_old_name() -> None:
+    certs = CertsCli(Path("tmp"))
+    certs.run_ok("cluster", "n1")
+    with CertificateDirectory(Path("tmp"), now_ms(), lambda _path: None) as ca:
+        planted = ca.key_path(f"n1-{ca.require_newest('n1').serial}")
+    give_away(shutil.copy("tmp/n1.key", planted))
+    names = sorted(os.listdir("tmp"))
+    assert f"{planted.name} {REFUSAL}" in certs.run("renew", "--new-key", "n1").stderr
+    assert sorted(os.listdir("tmp")) == names
+
+
+def test_strangers_certificate_can_be_verified() -> None:
+    CertsCli(Path("tmp")).run_ok("cluster", "n1")
+    Path("tmp/revoked").write_text("web 1 -\n")
+    give_away("tmp/n1.cert", "tmp/trust", "tmp/revoked")
+    assert verify_file(Path("tmp/n1.cert"), None, now_ms() // 1_000).certificate.name == "n1"
+
+
 def test_ca_ignores_a_strangers_other_files() -> None:
     CertsCli(Path("other")).run_ok("cluster", "theirs", "--etcd")
     for name in ("theirs.key", "theirs.cert", "theirs.etcd.crt"):
         give_away(shutil.copy(f"other/{name}", "tmp"))
     give_away(shutil.copy("other/admin.key", "tmp/lone.key"))
+    os.symlink("loop.cert", "tmp/loop.cert")
+    give_away("tmp/loop.cert")
     certs = CertsCli(Path("tmp"))
     certs.run_ok("cluster", "n1", "--etcd")
     certs.run_ok("renew")
