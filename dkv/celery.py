@@ -56,7 +56,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         # For each entry, the due time of the last run that went through `apply_entry`.
         self._applied_runs: dict[str, float] = {}
         self._send_error: Exception | None = None
-        # On the instance, this also encloses the method of a subclass, and so sees its errors.
+        # Wrap the method instead of overriding it, to see the errors of a subclass's override too.
         self.apply_async: Callable[..., Any] = self._apply_and_keep_error
         super().__init__(*args, **kwargs)
         self._prefix = _read_prefix(self.app.conf)
@@ -264,7 +264,7 @@ def _defer_signals() -> Iterator[threading.Event]:
 
 
 def _unshare_headers(entry: Any) -> None:
-    """Keep the headers that a tool adds to one entry, for its retries, from all the others."""
+    """Give an entry its own headers, because Sentry stores there the check-in for its retries."""
     entry.options = dict(entry.options)
     if "headers" in entry.options:
         entry.options["headers"] = copy(entry.options["headers"])

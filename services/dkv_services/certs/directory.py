@@ -394,7 +394,7 @@ class CertificateDirectory:
         if has_own_file(self.cert_path(name)):
             old_name = f"{name}-{old.serial}"
             for path in (self.cert_path(old_name), self.key_path(old_name)):
-                has_own_file(path)  # A planted file must not stop this between the two renames.
+                has_own_file(path)  # Refuse a planted file now, not between the two renames.
             self.cert_path(name).replace(self.cert_path(old_name))
             self._rename_key(name, old.serial)
         # If an earlier run was interrupted between the two renames, `certify` moves the old key.
