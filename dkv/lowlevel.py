@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+from dkv import _timers
 from dkv._protocol import ops
 from dkv.client import AsyncClient, Client
 from dkv.client._blocking.background_thread import BackgroundRunner
@@ -120,7 +121,7 @@ async def sleep_until(kv: AsyncClient, time: float) -> None:
     """
     clock = _find_driver(kv).wall_clock
     while (seconds := time - clock.now_s()) > 0:
-        await asyncio.sleep(min(seconds, clock.max_sleep_s))
+        await _timers.sleep(min(seconds, clock.max_sleep_s))
 
 
 def default_lock_value(kv: AsyncClient) -> str:

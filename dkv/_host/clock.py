@@ -61,6 +61,17 @@ def monotonic_s() -> float:
     return monotonic_us() / 1_000_000
 
 
+def replaceable_monotonic_s() -> float:
+    """Return the clock of asyncio's event loops, which a test may have replaced."""
+    return time.monotonic()
+
+
+def is_ahead_of_real_time(seconds: float) -> bool:
+    """Return whether a monotonic time is too far ahead of `monotonic_s` to be a real one."""
+    # On Windows before Python 3.13, `time.monotonic` reads another counter, which drifts.
+    return seconds > monotonic_s() + (86_400 if sys.platform == "win32" else 1)
+
+
 def lease_clock() -> float:
     """Return seconds of a monotonic clock that also runs while the machine is suspended.
 

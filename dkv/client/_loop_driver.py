@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import zmq
 
+from dkv import _timers
 from dkv._errors import Rejected, RequestError
 from dkv._host.clock import WallClock, lease_clock
 from dkv._host.process_identity import describe_process
@@ -82,7 +83,7 @@ class LoopDriver:
     def _reset_state(self) -> None:
         """Start without an event loop."""
         self.loop: asyncio.AbstractEventLoop | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: _timers.Timer | None = None
         self._timer_us = 0
         self._scheduled_flush: asyncio.Handle | None = None
         self.cleanups: dict[asyncio.Future[CallResult], None] = {}
@@ -403,8 +404,8 @@ class LoopDriver:
         if self.loop is not None:
             self._timer_us = wake_us
             delay_s = engine.time_until(wake_us) / 1_000_000
-            self._timer = self.loop.call_later(
-                delay_s, _call_weakly, weakref.WeakMethod(self._on_timer)
+            self._timer = _timers.call_later(
+                self.loop, delay_s, _call_weakly, weakref.WeakMethod(self._on_timer)
             )
 
 

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple, Self
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dkv import _timers
 from dkv._errors import Code, Compacted, Invalid, Rejected, Unavailable
 from dkv._host.process_identity import current_process
 from dkv._limits import MAX_SUB_REVISIONS
@@ -422,7 +423,7 @@ class AsyncWatch:
         The poll outlives a timeout, so even short timeouts make progress.
         """
         loop = asyncio.get_running_loop()
-        deadline = None if timeout is None else loop.time() + as_seconds("timeout", timeout)
+        deadline = None if timeout is None else _timers.now() + as_seconds("timeout", timeout)
         if self._position is None and self._fetch and isinstance(self._fetch.error, Unavailable):
             # The start failed while nobody was waiting, so that outage may be long over.
             self._retry_log.record_failure(self._fetch.error)
@@ -438,7 +439,9 @@ class AsyncWatch:
                 continue
             wakeup: asyncio.Future[bool] = loop.create_future()
             fetch.waiters[wakeup] = self
-            timer = None if deadline is None else loop.call_at(deadline, _time_out, wakeup)
+            timer = None
+            if deadline is not None:
+                timer = _timers.call_later(loop, deadline - _timers.now(), _time_out, wakeup)
             try:
                 if not await wakeup:
                     return False
@@ -490,7 +493,7 @@ class AsyncWatch:
             self._join(_TaskFetch(self._reset()))
         elif isinstance(error, Unavailable) and self._position is not None:
             self._retry_log.record_failure(error)
-            self._join(_TaskFetch(asyncio.sleep(RETRY_DELAY_S)))
+            self._join(_TaskFetch(_timers.sleep(RETRY_DELAY_S)))
         else:
             raise error
 

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Self
 
-from dkv import lowlevel
+from dkv import _timers, lowlevel
 from dkv._host.process_identity import current_process
 from dkv._retry_log import RetryLog
 from dkv.client import (
@@ -58,11 +58,11 @@ class RetryPause(RetryLog):
         self.record_failure(error)
         code = error.code if isinstance(error, RequestError) else None
         if isinstance(error, Denied | Invalid) or code is Code.LEASE_LIMIT_EXCEEDED:
-            await asyncio.sleep(_REJECTED_DELAY_S)
+            await _timers.sleep(_REJECTED_DELAY_S)
         elif code in (Code.QUOTA_EXCEEDED, Code.DISK_LOW):
-            await asyncio.sleep(_NO_SPACE_DELAY_S)
+            await _timers.sleep(_NO_SPACE_DELAY_S)
         else:
-            await asyncio.sleep(RETRY_DELAY_S)
+            await _timers.sleep(RETRY_DELAY_S)
 
 
 def require_async_client(kv: object, recipe: object) -> None:
@@ -294,7 +294,7 @@ class AsyncBackgroundRecipe(ABC):
         """Return whether a condition came true in time. Raise if the recipe stops first."""
         lowlevel.claim_loop(self._kv)
         try:
-            async with asyncio.timeout(timeout):
+            async with _timers.timeout(timeout):
                 while not condition() and self.running:
                     await self._changed.wait()
         except TimeoutError:

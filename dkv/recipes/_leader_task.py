@@ -16,7 +16,7 @@ task therefore never overlap, and a successor does not start while a healthy lea
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from dkv import lowlevel
+from dkv import _timers, lowlevel
 from dkv.client import (
     AsyncClient,
     AsyncLeaderPermit,
@@ -135,7 +135,7 @@ class AsyncLeaderTask(AsyncFunctionRecipe):
         while True:
             self._permit = await self._campaign()
             delay = await self._lead(self._permit)
-            await asyncio.sleep(delay)
+            await _timers.sleep(delay)
 
     async def _campaign(self) -> AsyncLeaderPermit:
         value = lowlevel.default_lock_value(self._kv) if self._value is None else self._value

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
-from dkv import lowlevel
+from dkv import _timers, lowlevel
 from dkv.client import (
     AsyncClient,
     AsyncPermit,
@@ -107,7 +107,7 @@ class SharedPermit(AsyncPermit):
             self._report_loss()
 
     async def _watch_key(self) -> None:
-        await asyncio.sleep(_WATCH_DELAY_S)
+        await _timers.sleep(_WATCH_DELAY_S)
         self._mark_lost(await self._wait_for_loss())
         await self._lease.revoke()
 

@@ -7,11 +7,10 @@ The key ends in a random id, so no two registrations compete for it. The id outl
 instance that registers again is never listed twice.
 """
 
-import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 
-from dkv import lowlevel
+from dkv import _timers, lowlevel
 from dkv.client import (
     AsyncClient,
     AsyncLease,
@@ -188,7 +187,7 @@ class AsyncRegistration(AsyncBackgroundRecipe):
             action = "deleted" if event.kind == "delete" else "overwritten"
             self._report_loss(f"the key was {action}")
         # Limit the rate of writes, in case another program keeps deleting the key.
-        await asyncio.sleep(RETRY_DELAY_S)
+        await _timers.sleep(RETRY_DELAY_S)
 
     def _report_loss(self, reason: str) -> None:
         if self._has_key:

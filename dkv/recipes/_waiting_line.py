@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-from dkv import lowlevel
+from dkv import _timers, lowlevel
 from dkv.client import (
     AsyncBaseLock,
     AsyncClient,
@@ -169,10 +169,10 @@ class Contender:
 
     async def acquire(self, seconds: float) -> SharedPermit | None:
         """Return a new permit, or None after `seconds`, which may be infinite."""
-        self._deadline = asyncio.get_running_loop().time() + seconds
+        self._deadline = _timers.now() + seconds
         # A single try has no time limit of its own, and leaves it to the client's timeout.
         with suppress(TimeoutError):
-            async with asyncio.timeout(
+            async with _timers.timeout(
                 seconds + _REQUEST_GRACE_S if 0 < seconds < math.inf else None
             ):
                 return await self._attempt_until_deadline()
@@ -197,12 +197,12 @@ class Contender:
                 await self._revoke_pending()
             if self._time_left() == 0:
                 return None
-            await asyncio.sleep(RETRY_DELAY_S)
+            await _timers.sleep(RETRY_DELAY_S)
 
     def _time_left(self) -> float | None:
         if self._deadline == math.inf:
             return None
-        return max(self._deadline - asyncio.get_running_loop().time(), 0.0)
+        return max(self._deadline - _timers.now(), 0.0)
 
     async def _attempt(self) -> SharedPermit | None:
         permit = await self._try_without_waiting() or await self._wait_in_line()
@@ -242,7 +242,7 @@ class Contender:
             except TRANSIENT_ERRORS as error:
                 self._line.pause.record_failure(error)
                 await self._revoke_pending()
-            await asyncio.sleep(RETRY_DELAY_S)
+            await _timers.sleep(RETRY_DELAY_S)
         return None
 
     async def _wait_for_release(self, place: AsyncPermit, revision: int) -> None:
@@ -295,5 +295,5 @@ def _release_on_close(kv: AsyncClient, place: AsyncPermit) -> Iterator[None]:
 async def _clean_up(revocation: Awaitable[None]) -> None:
     """Start a revocation, but do not let an outage delay the caller for long."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(_CLEANUP_TIMEOUT_S):
+        async with _timers.timeout(_CLEANUP_TIMEOUT_S):
             await revocation

@@ -12,6 +12,7 @@ import zmq
 
 from dkv._errors import Code, Misconfigured, Rejected
 from dkv._host.clock import WallClock, memory_cluster_clocks
+from dkv._host.polling import MIN_SLEEP_S
 from dkv._host.process_identity import current_process
 from dkv._ids import INSECURE_PRINCIPAL
 from dkv._limits import MS
@@ -377,7 +378,7 @@ class MemoryCluster:
                 for index, listener in enumerate(self._listeners)
                 if index not in self._disconnected
             ]
-            ready, _writable, _failed = zmq.select(listeners, [], [], idle_ms / 1_000)
+            ready = _wait_for_requests(listeners, idle_ms)
             with self._mutex:
                 self._node.run(*[msg for listener in ready if (msg := self._receive(listener))])
                 while self._node.replies:
@@ -409,6 +410,17 @@ class MemoryCluster:
         if lost_ids := self._lost_message_ids.get(reply.connection):
             frame = _replace_with_errors(frame, lost_ids)
         self._listeners[index].send_multipart((routing_id, frame))
+
+
+def _wait_for_requests(listeners: "list[zmq.Socket[bytes]]", timeout_ms: int) -> list[Any]:
+    """Return the listeners that have a request. This may return none before the timeout."""
+    try:
+        ready, _writable, _failed = zmq.select(listeners, [], [], timeout_ms / 1_000)
+    except OverflowError:
+        # pyzmq's poll keeps the clock in 32 bits, and a test has frozen it beyond 2038.
+        unpatched("time", "sleep")(MIN_SLEEP_S)
+        return [listener for listener in listeners if int(listener.get(zmq.EVENTS)) & zmq.POLLIN]
+    return ready
 
 
 def _replace_with_errors(frame: bytes, message_ids: set[int]) -> bytes:

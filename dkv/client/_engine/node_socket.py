@@ -284,8 +284,13 @@ class NodeSocket:
         """Yield the frames that have arrived, without blocking."""
         # Polling before each `recv` costs half as much as catching `zmq.Again`.
         poll_items = [(self.socket, _POLLIN)]
-        while zmq_poll(poll_items, 0):
-            yield Backend.recv(self.socket, _NOBLOCK)
+        try:
+            while zmq_poll(poll_items, 0):
+                yield Backend.recv(self.socket, _NOBLOCK)
+        except OverflowError:
+            # pyzmq's poll keeps the clock in 32 bits, and a test has frozen it beyond 2038.
+            while int(Backend.get(self.socket, _EVENTS_OPTION)) & _POLLIN:
+                yield Backend.recv(self.socket, _NOBLOCK)
 
     def poll_events(self, now_us: int) -> Iterable[ConnectionEvent]:
         """Yield the state changes since the last call, and schedule a reconnect after a failure."""

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import compress
 
-from dkv import lowlevel
+from dkv import _timers, lowlevel
 from dkv._host.process_identity import current_process
 from dkv.client import AsyncClient, Compare, Do, If, Rejected, RequestError
 from dkv.lowlevel import AllOf
@@ -220,7 +220,7 @@ class Claim:
 
     async def _move_later(self, target: JobKeys, delay: float) -> None:
         """Hold the claim for the delay, after which the move needs no lease and no space."""
-        await asyncio.sleep(max(delay, _MIN_DELAY_AFTER_REJECTION_S))
+        await _timers.sleep(max(delay, _MIN_DELAY_AFTER_REJECTION_S))
         try:
             await self._move(target)
         except RequestError as error:

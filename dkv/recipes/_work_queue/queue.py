@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar, overload
 
+from dkv import _timers
 from dkv.client import AsyncClient, Compacted, Do, Unavailable
 from dkv.recipes._base import (
     TRANSIENT_ERRORS,
@@ -149,7 +150,7 @@ class AsyncWorkQueue:
         """
         seconds = math.inf if timeout is None else timeout
         check_seconds("timeout", seconds)
-        deadline = asyncio.get_running_loop().time() + seconds
+        deadline = _timers.now() + seconds
         while claims := await self._reserve(lambda: 1, deadline):
             (claim,) = claims
             if await claim.start_attempt():
@@ -261,5 +262,5 @@ class AsyncWorkQueue:
 
 
 def _time_left(deadline: float) -> float | None:
-    """Return the seconds until a time on the event loop's clock, or None if it is infinite."""
-    return None if deadline == math.inf else max(deadline - asyncio.get_running_loop().time(), 0)
+    """Return the seconds until a time from `_timers.now`, or None if it is infinite."""
+    return None if deadline == math.inf else max(deadline - _timers.now(), 0)

@@ -15,7 +15,7 @@ from contextlib import AsyncExitStack
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-from dkv import lowlevel
+from dkv import _timers, lowlevel
 from dkv.client import AsyncClient, Code, Denied, DkvError, Rejected
 from dkv.recipes._base import (
     AsyncBackgroundRecipe,
@@ -123,7 +123,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
         lock = _isolation_locks.setdefault(asyncio.get_running_loop(), asyncio.Lock())
         async with AsyncExitStack() as stack:
             try:
-                async with asyncio.timeout(_isolation_timeout(claim)):
+                async with _timers.timeout(_isolation_timeout(claim)):
                     if earlier_tasks:
                         await asyncio.wait(earlier_tasks)
                     await stack.enter_async_context(lock)

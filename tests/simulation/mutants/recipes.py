@@ -76,7 +76,7 @@ RECIPES = (
                 AsyncRegistration,
                 "_hold_lease",
                 "lease.check()",
-                "lease.remaining or await asyncio.Event().wait()",
+                "lease.remaining or await __import__('asyncio').Event().wait()",
             ),
         ),
     ),

@@ -55,6 +55,65 @@ with ScheduledTask(kv, "report", runs.put, cron="0 4 * * *", timezone="Asia/Toky
     assert runs.get().due.year > 2024
 cluster.close()
 """
+ASYNC_PROGRAM = """
+import asyncio, freezegun, pytest
+from dkv import Unavailable
+from dkv.recipes import AsyncCache, AsyncSemaphore, AsyncWorkQueue
+from dkv.testing import MemoryCluster
+
+async def pass_through_freeze(*coroutines):
+    with freezegun.freeze_time("2024-03-01"):
+        tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
+        # Earlier timers fire, and the tasks get far enough to set theirs.
+        for _ in range(20):
+            await kv.get("greeting")
+    return tasks
+
+async def main():
+    global kv
+    with MemoryCluster() as cluster:
+        kv = cluster.async_client(timeout=60)
+        await kv.get("greeting")
+{}
+
+asyncio.run(main())
+"""
+AFTER_A_FREEZE = {
+    "later request": """
+        await pass_through_freeze()
+        cluster.disconnect(kv)
+        with pytest.raises(Unavailable):
+            await kv.get("greeting", timeout=0.05)
+    """,
+    "request in flight": """
+        other = cluster.async_client()
+        cluster.disconnect(other)
+        (request,) = await pass_through_freeze(other.get("greeting", timeout=0.5))
+        with pytest.raises(Unavailable):
+            await request
+    """,
+    "waits in progress": """
+        watch = await kv.watch("greeting")
+        lock, semaphore = kv.lock("job", ttl=600), AsyncSemaphore(kv, "slots", 1, ttl=600)
+        assert await lock.acquire() and await semaphore.acquire()
+        waits = watch.next, lock.acquire, semaphore.acquire, AsyncWorkQueue(kv, "q").claim
+        tasks = await pass_through_freeze(*(wait(0.5) for wait in waits))
+        assert await asyncio.gather(*tasks) == [None] * 4
+    """,
+    "lease": """
+        lease = await kv.lease(2)
+        await pass_through_freeze()
+        cluster.disconnect(kv)
+        await lease.lost.wait()
+    """,
+    "cache": """
+        stale = asyncio.Event()
+        await AsyncCache(kv, "config/", stale_after=1, on_stale=lambda _: stale.set()).start()
+        await pass_through_freeze()
+        cluster.disconnect(kv)
+        await stale.wait()
+    """,
+}
 
 
 def run_python(*arguments: str, directory: Path | None = None) -> str:
@@ -76,6 +135,7 @@ def run_python(*arguments: str, directory: Path | None = None) -> str:
     [
         pytest.param(FREEZE + SETUP + TIMEOUTS, id="timeouts, frozen before the import"),
         pytest.param(SETUP + FREEZE + TIMEOUTS, id="timeouts, frozen while running"),
+        pytest.param(FREEZE.replace("2024", "2099") + SETUP + TIMEOUTS, id="timeouts, after 2038"),
         pytest.param(FREEZE + SETUP + SCHEDULE, id="schedule, frozen before the import"),
         pytest.param(
             "import dkv.recipes\n" + FREEZE + SETUP + SCHEDULE, id="schedule, frozen after it"
@@ -84,6 +144,12 @@ def run_python(*arguments: str, directory: Path | None = None) -> str:
 )
 def test_under_freezegun(program: str) -> None:
     run_python("-c", program)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("case", AFTER_A_FREEZE)
+def test_timers_of_async_client_outlive_a_freeze(case: str) -> None:
+    run_python("-c", ASYNC_PROGRAM.format(AFTER_A_FREEZE[case]))
 
 
 @pytest.mark.ci
