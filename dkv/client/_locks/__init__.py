@@ -6,6 +6,7 @@ lock_permit    one contender, from joining the queue until its release
 lease          the lease behind a contender's key
 queue          reading a lock's queue
 contenders     which keys are in that queue
+guard          which functions `hold` and `lead` may decorate
 misuse         advice for users of other locks
 blocking       the synchronous counterparts of all public classes
 """

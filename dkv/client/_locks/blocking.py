@@ -5,7 +5,6 @@ Each class delegates to its asynchronous counterpart on the client's background 
 
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Protocol, Self, TypeVar
 
@@ -13,6 +12,7 @@ from dkv._protocol.results import Item
 from dkv.client._concurrency.block_slot import Block, BlockSlot
 from dkv.client._concurrency.gevent_compat import LossEvent, callback_starter
 from dkv.client._engine.calls import Key, check_on_lost
+from dkv.client._locks.guard import guard
 from dkv.client._locks.misuse import NotAPermit
 from dkv.client._txn import Compare
 
@@ -191,7 +191,7 @@ class BaseLock(NotAPermit):
         acquire_inner = partial(self._inner.acquire, timeout)
         return _acquire(self._background, Permit, acquire_inner, self._on_lost)
 
-    @contextmanager
+    @guard
     def hold(self, timeout: float | None = None) -> Iterator[Permit]:
         """Hold a permit for one `with` block. Any number of threads may do so at once.
 
@@ -204,6 +204,8 @@ class BaseLock(NotAPermit):
         Raises:
             LockTimeout: The timeout expired.
             LeaseLost: The permit was lost before the block finished.
+            TypeError: The result decorates an asynchronous function, or a generator function
+                whose body it cannot protect.
         """
         with self._require_permit(timeout) as permit:
             yield permit
@@ -271,7 +273,7 @@ class Election:
         self._inner = inner
         self._on_lost = on_lost
 
-    @contextmanager
+    @guard
     def lead(self, value: Key) -> Iterator[LeaderPermit]:
         """Return a context manager that calls `campaign` on entry and resigns on exit.
 
@@ -283,6 +285,10 @@ class Election:
 
         Yields:
             The permit.
+
+        Raises:
+            TypeError: The result decorates an asynchronous function, or a generator function
+                whose body it cannot protect.
         """
         permit = self.campaign(value)
         assert permit is not None

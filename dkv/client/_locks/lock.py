@@ -3,18 +3,18 @@
 `permit.py` has the rules of ownership, and `lock_permit.py` the algorithm.
 """
 
-import asyncio
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
 from typing import TypeVar
 
+from dkv import _timers
 from dkv._errors import Code, DkvError, Invalid, LeaseLost, Unavailable, Uncertain
 from dkv._protocol.results import Item
 from dkv.client._engine import calls
 from dkv.client._engine.calls import Key, as_bytes
 from dkv.client._locks.contenders import sort_contenders
+from dkv.client._locks.guard import async_guard
 from dkv.client._locks.lease import LockSpec
 from dkv.client._locks.lock_permit import AsyncLeaderPermit, LockPermit
 from dkv.client._locks.permit import AsyncBaseLock, AsyncPermit, wait_seconds
@@ -67,7 +67,7 @@ class _Acquirer:
             if clock() >= deadline:
                 return None
             transient_errors = _OUTAGE_ERRORS
-            await asyncio.sleep(RETRY_DELAY_S)
+            await _timers.sleep(RETRY_DELAY_S)
 
 
 class AsyncLock(AsyncBaseLock):
@@ -147,7 +147,7 @@ class AsyncElection:
             permit._hand_out(self._on_lost)
         return permit
 
-    @asynccontextmanager
+    @async_guard
     async def lead(self, value: Key) -> AsyncIterator[AsyncLeaderPermit]:
         """Return a context manager that calls `campaign` on entry and resigns on exit.
 
@@ -159,6 +159,9 @@ class AsyncElection:
 
         Yields:
             The permit.
+
+        Raises:
+            TypeError: The result decorates a generator function whose body it cannot protect.
         """
         permit = await self.campaign(value)
         assert permit is not None

@@ -8,7 +8,6 @@ is never held again, and a forked child holds none of its parent's permits.
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
 from typing import Any, Self
 
 from dkv._errors import Code, Invalid, LeaseLost, LockTimeout, Rejected
@@ -17,6 +16,7 @@ from dkv.client._concurrency.block_slot import Block, BlockSlot
 from dkv.client._engine import calls
 from dkv.client._engine.calls import as_seconds
 from dkv.client._lease import AsyncLossEvent
+from dkv.client._locks.guard import async_guard
 from dkv.client._locks.misuse import NotAPermit
 from dkv.client._txn import Compare
 
@@ -202,7 +202,7 @@ class AsyncBaseLock(NotAPermit, ABC):
             permit._hand_out(self._on_lost)
         return permit
 
-    @asynccontextmanager
+    @async_guard
     async def hold(self, timeout: float | None = None) -> AsyncIterator[AsyncPermit]:
         """Hold a permit for one `with` block. Any number of tasks may do so at once.
 
@@ -215,6 +215,7 @@ class AsyncBaseLock(NotAPermit, ABC):
         Raises:
             LockTimeout: The timeout expired.
             LeaseLost: The permit was lost before the block finished.
+            TypeError: The result decorates a generator function whose body it cannot protect.
         """
         async with await self._require_permit(timeout) as permit:
             yield permit
