@@ -21,8 +21,9 @@ class Job(BaseJob):
     """A claimed job, returned by `WorkQueue.claim`.
 
     Use it in a `with` block. Unless the block has already ended the claim, leaving it calls `ack`.
-    After an exception, or a failed `ack` or `retry`, it calls `retry` instead. After Ctrl-C or a
-    cancellation, it calls `release`.
+    After an exception, or a failed `ack` or `retry`, it calls `retry` instead. After Ctrl-C, a
+    cancellation or `sys.exit()`, it calls `release`. But an exit with a code other than 0 or None
+    counts as an interruption, as if the process had died.
 
     Attributes:
         lost: A `threading.Event` that is set if the claim expires, or if a closing `Worker` stops

@@ -205,6 +205,10 @@ class AsyncJob(BaseJob):
     async def __aexit__(self, _type: object, error: BaseException | None, _trace: object) -> None:
         if isinstance(error, Exception):
             await self.retry()
+        elif isinstance(error, SystemExit) and error.code not in (0, None):
+            # The job may be the cause, and if it were released, it could end processes forever. But
+            # so may a signal handler, so this is only an interruption, and not a failure.
+            await self._claim.revoke()
         elif error is not None or self._claim.is_cancelled:
             await self.release()
         elif self._unfinished_calls:

@@ -199,6 +199,43 @@ def test_failed_job_is_delayed_and_moves_to_the_back(
     assert queue.claim(timeout=0).id == job_id
 
 
+def test_exit_with_an_error_counts_from_the_third_in_a_row(kv: Client) -> None:
+    queue = WorkQueue(kv, "q", ttl=TTL_S, max_attempts=2)
+    queue.put("bad")
+    queue.put("good")
+    claims = []
+    for code in (1, "usage", 143, 2):
+        with pytest.raises(SystemExit), queue.claim() as job:
+            raise SystemExit(code)
+        claims.append((job.text, job.attempt, job.interrupted))
+    assert claims == [("bad", 1, False), ("bad", 1, True), ("bad", 1, True), ("bad", 2, True)]
+    assert (drain(queue), drain(queue.dead_letters)) == (["good"], ["bad"])
+
+
+@pytest.mark.parametrize(
+    ("error", "is_interruption"),
+    [
+        (SystemExit(1), True),
+        (SystemExit(""), True),
+        (SystemExit(0), False),
+        (SystemExit(), False),
+        (KeyboardInterrupt(), False),
+        (asyncio.CancelledError(), False),
+    ],
+    ids=repr,
+)
+async def test_only_an_exit_with_an_error_interrupts_a_job(
+    async_queue: AsyncWorkQueue, error: BaseException, is_interruption: bool
+) -> None:
+    await async_queue.put("first")
+    await async_queue.put("second")
+    with pytest.raises(type(error)):
+        async with await async_queue.claim():
+            raise error
+    async with await async_queue.claim() as job:
+        assert (job.text, job.attempt, job.interrupted) == ("first", 1, is_interruption)
+
+
 def test_attempts_key_keeps_the_format_of_1_0_0(kv: Client, queue: WorkQueue) -> None:
     """It has four bytes, and is the number of failures if they are digits. Otherwise that is 0."""
     queue.put("a")
