@@ -10,10 +10,10 @@ A timer from before the freeze needs no care: it fires early, or else once the f
 import asyncio
 import math
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from contextvars import copy_context
-from typing import Protocol
+from typing import Any, Protocol
 
 from dkv._host.clock import is_ahead_of_real_time, monotonic_s, replaceable_monotonic_s
 
@@ -61,9 +61,29 @@ def timeout(seconds: float | None) -> AbstractAsyncContextManager[object]:
     return asyncio.timeout(seconds)
 
 
+async def wait(
+    futures: Collection[asyncio.Future[Any]],
+    timeout: float | None,
+    return_when: str = asyncio.ALL_COMPLETED,
+) -> None:
+    """Wait for futures for up to `timeout` seconds, like `asyncio.wait`."""
+    loop = asyncio.get_running_loop()
+    if timeout is None or not _is_frozen(loop):
+        await asyncio.wait(futures, timeout=timeout, return_when=return_when)
+        return
+    waiting = loop.create_task(asyncio.wait(futures, return_when=return_when))
+    timer = _ThreadTimer(loop, timeout, waiting.cancel)
+    try:
+        await asyncio.wait([waiting])
+    finally:
+        timer.cancel()
+        waiting.cancel()
+
+
 def _is_frozen(loop: asyncio.AbstractEventLoop) -> bool:
-    # Some loops have a clock of their own: a real one, or the virtual one of a simulation.
-    return is_ahead_of_real_time(replaceable_monotonic_s()) and is_ahead_of_real_time(loop.time())
+    # A simulation's loop is ahead too. The loop is asked first, because the blocking client's has a
+    # real clock, and must not call a mock that stands in for the standard one.
+    return is_ahead_of_real_time(loop.time()) and is_ahead_of_real_time(replaceable_monotonic_s())
 
 
 @asynccontextmanager

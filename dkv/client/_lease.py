@@ -247,8 +247,8 @@ class AsyncLease:
         if self.lost.is_set():
             timeout = _LOST_REVOKE_TIMEOUT_S
         while futures := self._pending_cleanups():
-            _done, timed_out = await asyncio.wait(futures, timeout=timeout or self._driver.timeout)
-            if timed_out:
+            await _timers.wait(futures, timeout=timeout or self._driver.timeout)
+            if not all(future.done() for future in futures):
                 return
 
     async def _grant(self, *then: Do, when: Iterable[Compare] = ()) -> Outcome:

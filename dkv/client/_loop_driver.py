@@ -419,10 +419,9 @@ def _call_weakly(method: "weakref.WeakMethod[Callable[..., None]]", *args: int) 
 
 async def _wait_despite_cancellation(futures: Iterable[asyncio.Future[Any]]) -> None:
     """Wait up to _CLOSE_TIMEOUT_S for the futures, ignoring cancellation."""
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + _CLOSE_TIMEOUT_S
-    while loop.time() < deadline and (
+    deadline = _timers.now() + _CLOSE_TIMEOUT_S
+    while _timers.now() < deadline and (
         pending := [future for future in futures if not future.done()]
     ):
         with suppress(asyncio.CancelledError):
-            await asyncio.wait(pending, timeout=deadline - loop.time())
+            await _timers.wait(pending, timeout=deadline - _timers.now())

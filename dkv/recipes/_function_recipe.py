@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from dkv import lowlevel
+from dkv import _timers, lowlevel
 from dkv.client import (
     AsyncClient,
     AsyncLeaderPermit,
@@ -86,7 +86,7 @@ class AsyncFunctionRecipe(AsyncBackgroundRecipe):
             self._cancelled_run = run
             run.cancel()
         while not run.done():
-            await asyncio.wait([run], timeout=_SLOW_STOP_WARNING_S)
+            await _timers.wait([run], timeout=_SLOW_STOP_WARNING_S)
             if not run.done():
                 logger.warning("%s is still waiting for its function to stop", self._description)
 

@@ -252,7 +252,7 @@ class Contender:
         )
         loss = asyncio.create_task(place.lost.wait())
         try:
-            await asyncio.wait(
+            await _timers.wait(
                 [change, loss], timeout=self._time_left(), return_when=asyncio.FIRST_COMPLETED
             )
         finally:

@@ -311,15 +311,16 @@ async def _completes_while_held(work: Awaitable[None], lease: AsyncLease, second
     work_task = start_task(work)
     loss_task = start_task(lease.lost.wait())
     try:
-        done, _pending = await asyncio.wait(
+        await _timers.wait(
             (work_task, loss_task),
             timeout=min(seconds, _QUEUE_REFRESH_S),
             return_when=asyncio.FIRST_COMPLETED,
         )
+        is_done = work_task.done()
     finally:
         work_task.cancel()
         loss_task.cancel()
-    if work_task not in done:
+    if not is_done:
         return False
     work_task.result()  # Raises if the work has failed.
     return True

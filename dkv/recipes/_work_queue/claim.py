@@ -285,4 +285,4 @@ async def release_all(kv: AsyncClient, claims: Iterable[Claim]) -> None:
     if claims := [claim for claim in claims if not claim.has_ended and not claim.is_inherited]:
         are_held = all(claim.remaining for claim in claims)
         timeout = kv.timeout if are_held else _LOST_RELEASE_TIMEOUT_S
-        await asyncio.wait([claim.start_release() for claim in claims], timeout=timeout)
+        await _timers.wait([claim.start_release() for claim in claims], timeout=timeout)

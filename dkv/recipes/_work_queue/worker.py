@@ -112,7 +112,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
 
     async def _pause_claiming(self, claim: Claim, task: asyncio.Task[None]) -> None:
         # The job may spend one timeout waiting for its turn.
-        await asyncio.wait([task], timeout=2 * _isolation_timeout(claim))
+        await _timers.wait([task], timeout=2 * _isolation_timeout(claim))
         if not task.done():
             logger.warning(
                 "%s is taking too long, and no longer runs alone", claim.keys.description
@@ -169,7 +169,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
         claims = list(self._jobs.values())
         try:
             if self._jobs:
-                await asyncio.wait(self._jobs, timeout=self._shutdown_timeout)
+                await _timers.wait(self._jobs, timeout=self._shutdown_timeout)
         finally:
             for task, claim in self._jobs.items():
                 _cancel_once(task, claim)

@@ -55,6 +55,14 @@ with ScheduledTask(kv, "report", runs.put, cron="0 4 * * *", timezone="Asia/Toky
     assert runs.get().due.year > 2024
 cluster.close()
 """
+MOCKED_CLOCK = """
+from unittest import mock
+from dkv.testing import MemoryCluster
+
+with MemoryCluster() as cluster, mock.patch("time.monotonic") as monotonic:
+    cluster.client(timeout=60).lock("job").acquire().release()
+    monotonic.assert_not_called()
+"""
 ASYNC_PROGRAM = """
 import asyncio, freezegun, pytest
 from dkv import Unavailable
@@ -100,6 +108,16 @@ AFTER_A_FREEZE = {
         tasks = await pass_through_freeze(*(wait(0.5) for wait in waits))
         assert await asyncio.gather(*tasks) == [None] * 4
     """,
+    "shutdown": """
+        queue, started = AsyncWorkQueue(kv, "q"), asyncio.Event()
+        await queue.put("job")
+        async def hang(job):
+            started.set()
+            await asyncio.Event().wait()
+        worker = await queue.worker(hang, shutdown_timeout=0.5).start()
+        await started.wait()
+        await asyncio.gather(*await pass_through_freeze(worker.close()))
+    """,
     "lease": """
         lease = await kv.lease(2)
         await pass_through_freeze()
@@ -144,6 +162,11 @@ def run_python(*arguments: str, directory: Path | None = None) -> str:
 )
 def test_under_freezegun(program: str) -> None:
     run_python("-c", program)
+
+
+@pytest.mark.ci
+def test_blocking_client_leaves_a_mocked_clock_alone() -> None:
+    run_python("-c", MOCKED_CLOCK)
 
 
 @pytest.mark.ci
