@@ -82,13 +82,18 @@ def _await_result(function: _Function) -> _Function:
 
 def _find_bodies(function: _Function) -> tuple[object, object]:
     """Return what a call may run: a function, or the `__call__` method of an object."""
-    while isinstance(function, partial):
-        function = function.func
+    while isinstance(function, partial | staticmethod):
+        function = function.func if isinstance(function, partial) else function.__func__
     return function, type(function).__call__
 
 
 def _is_async(function: object) -> bool:
-    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+    if sys.version_info >= (3, 12):
+        from inspect import iscoroutinefunction
+    else:
+        # Only this version sees the mark on a function such as Django's async views.
+        from asyncio import iscoroutinefunction
+    return iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
 def _is_generator(function: object) -> bool:

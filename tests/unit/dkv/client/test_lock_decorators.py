@@ -5,6 +5,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from typing import Any
+from unittest.mock import create_autospec
 
 import pytest
 
@@ -99,11 +100,18 @@ def test_blocking_guard_refuses_async_functions(blocking_guards: list[Any], func
         for form in (
             function,
             partial(function),
+            staticmethod(function),
             as_object(function),
             partial(as_object(function)),
         ):
             with pytest.raises(TypeError, match="AsyncClient"):
                 guard(form)
+
+
+def test_blocking_guard_refuses_a_function_that_is_marked_as_async(kv: Client) -> None:
+    # Like Django's async views, this is a plain function with the mark of its Python version.
+    with pytest.raises(TypeError, match="AsyncClient"):
+        kv.lock("job").hold()(create_autospec(coroutine))
 
 
 def test_blocking_guard_protects_each_call(blocking_guards: list[Any], is_held: Probe) -> None:
