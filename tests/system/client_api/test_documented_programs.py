@@ -135,37 +135,7 @@ def test_leader_election_guide(examples: ExampleRunner) -> None:
 
 def test_work_queues_guide(examples: ExampleRunner) -> None:
     examples.follow("work-queues.md", endless=("worker.py",))
-    examples.unused.remove("handlers.py")  # The next test runs it.
-
-
-RUN_DJANGO_HANDLERS = """
-import asyncio, types, django
-from django.conf import settings
-from django.core.management import call_command
-from django.db.backends.signals import connection_created
-
-settings.configure(
-    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "app.db"}},
-    INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes"],
-)
-django.setup()
-call_command("migrate", verbosity=0)
-import handlers
-
-user = handlers.User.objects.create(username="ada", is_active=False)
-opened = []
-connection_created.connect(lambda connection, **_: opened.append(connection), weak=False)
-asyncio.run(handlers.activate_async(types.SimpleNamespace(text="ada")))
-user.refresh_from_db()
-print(user.is_active, [wrapper.connection for wrapper in opened])
-"""
-
-
-def test_django_handlers_close_their_connections(examples: ExampleRunner) -> None:
-    pytest.importorskip("django")
-    examples.extract("work-queues.md")
-    examples.unused.clear()
-    assert examples.run("-c", RUN_DJANGO_HANDLERS) == ["True [None]"]
+    examples.unused.remove("handlers.py")  # It needs Django; see tests/system/frameworks.
 
 
 def test_service_discovery_guide(examples: ExampleRunner) -> None:
