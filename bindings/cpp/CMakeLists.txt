@@ -55,7 +55,7 @@ endforeach()
 target_compile_definitions(dkv-driver PRIVATE DKV_VERSION="${PROJECT_VERSION}${dkv_prerelease}")
 
 enable_testing()
-foreach(test unit live coordination failover)
+foreach(test unit live coordination signals failover)
   add_executable(test-${test} test/${test}.cpp)
   target_link_libraries(test-${test} PRIVATE dkv)
 endforeach()
@@ -67,7 +67,8 @@ add_test(NAME unit COMMAND test-unit)
 set(with_cluster sh ${PROJECT_SOURCE_DIR}/../with_cluster.sh)
 add_test(NAME live COMMAND ${with_cluster} $<TARGET_FILE:test-live>)
 add_test(NAME coordination COMMAND ${with_cluster} $<TARGET_FILE:test-coordination>)
+add_test(NAME signals COMMAND ${with_cluster} $<TARGET_FILE:test-signals>)
 add_test(NAME failover COMMAND ${with_cluster} --kill $<TARGET_FILE:test-failover>)
 add_test(NAME counter COMMAND ${with_cluster} --kill $<TARGET_FILE:dkv-counter> --seconds 9)
-set_tests_properties(live coordination failover counter
+set_tests_properties(live coordination signals failover counter
   PROPERTIES SKIP_RETURN_CODE 77 RUN_SERIAL TRUE TIMEOUT 300)

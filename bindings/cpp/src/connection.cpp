@@ -3,6 +3,8 @@
 #include <atomic>
 #include <cstring>
 
+#include "signals.hpp"
+
 namespace dkv {
 namespace {
 
@@ -16,6 +18,10 @@ constexpr int monitored_events =
     ZMQ_EVENT_CONNECTED | ZMQ_EVENT_CLOSED | ZMQ_EVENT_DISCONNECTED |
     ZMQ_EVENT_HANDSHAKE_SUCCEEDED | ZMQ_EVENT_HANDSHAKE_FAILED_NO_DETAIL |
     ZMQ_EVENT_HANDSHAKE_FAILED_PROTOCOL | ZMQ_EVENT_HANDSHAKE_FAILED_AUTH;
+
+bool receive_frame(zmq::socket_t& socket, zmq::message_t& frame) {
+  return uninterrupted([&] { return socket.recv(frame, zmq::recv_flags::dontwait); }).has_value();
+}
 
 }  // namespace
 
@@ -49,11 +55,14 @@ void Connection::open(const std::string& ip_address) {
     socket_.set(zmq::sockopt::curve_publickey, credentials_->public_key);
     socket_.set(zmq::sockopt::curve_secretkey, credentials_->secret_key);
   }
-  zmq_socket_monitor(socket_.handle(), monitor_endpoint.c_str(), monitored_events);
+  uninterrupted([&] {
+    if (zmq_socket_monitor(socket_.handle(), monitor_endpoint.c_str(), monitored_events) != 0)
+      throw zmq::error_t();
+  });
   monitor_ = zmq::socket_t(context_, zmq::socket_type::pair);
   monitor_.set(zmq::sockopt::linger, 0);
-  monitor_.connect(monitor_endpoint);
-  socket_.connect("tcp://" + ip_address);
+  uninterrupted([&] { monitor_.connect(monitor_endpoint); });
+  uninterrupted([&] { socket_.connect("tcp://" + ip_address); });
 }
 
 // The trust file lists two server keys during a rotation. Returns false once all have been tried.
@@ -108,8 +117,8 @@ Connection::Change Connection::update(TimePoint now, std::minstd_rand& random) {
   }
   const auto previous_phase = phase_;
   zmq::message_t event, endpoint;
-  while (enabled && monitor_.recv(event, zmq::recv_flags::dontwait)) {
-    (void)monitor_.recv(endpoint, zmq::recv_flags::dontwait);
+  while (enabled && receive_frame(monitor_, event)) {
+    receive_frame(monitor_, endpoint);
     std::uint16_t event_type = 0;
     if (event.size() >= sizeof event_type)
       std::memcpy(&event_type, event.data(), sizeof event_type);
@@ -139,13 +148,14 @@ Connection::Change Connection::update(TimePoint now, std::minstd_rand& random) {
 
 bool Connection::send_unauthenticated(const std::string& frame) {
   if (!connected()) return false;
-  return socket_.send(zmq::buffer(frame), zmq::send_flags::dontwait).has_value();
+  const auto send = [&] { return socket_.send(zmq::buffer(frame), zmq::send_flags::dontwait); };
+  return uninterrupted(send).has_value();
 }
 
 bool Connection::receive(zmq::message_t& frame) {
-  if (phase_ == Phase::closed || !socket_.recv(frame, zmq::recv_flags::dontwait)) return false;
+  if (phase_ == Phase::closed || !receive_frame(socket_, frame)) return false;
   if (!frame.more()) return true;
-  while (frame.more()) (void)socket_.recv(frame);
+  while (frame.more()) receive_frame(socket_, frame);
   frame.rebuild();  // Nodes never send multipart messages, so discard this one.
   return true;
 }

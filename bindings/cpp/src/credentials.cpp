@@ -165,6 +165,8 @@ auto with_error_context(const std::string& subject, Read read) {
 
 std::string read_file(const std::string& path, std::size_t bytes_max) {
   std::ifstream file(path, std::ios::binary);
+  // Opening a pipe waits for its writer, so a signal can interrupt it.
+  while (!file && errno == EINTR) file.open(path, std::ios::binary);
   if (!file) {
     const auto reason = std::generic_category().message(errno);
     reject("cannot read " + redact(path) + ": " + reason);

@@ -8,7 +8,8 @@
 #include <unistd.h>
 
 #include <system_error>
-#include <thread>
+
+#include "signals.hpp"
 
 namespace dkv {
 namespace {
@@ -76,7 +77,7 @@ void Resolver::start_lookup() {
   std::promise<std::string> found;
   auto lookup = found.get_future();
   try {
-    std::thread([found = std::move(found), host = host_, port = port_]() mutable {
+    start_thread([found = std::move(found), host = host_, port = port_]() mutable {
       found.set_value(look_up(host, port, 0));
     }).detach();
     lookup_ = std::move(lookup);
