@@ -24,6 +24,7 @@ use crate::message::Message;
 use crate::nodes::Nodes;
 use crate::pending::{Pending, Response};
 use crate::redaction::redact;
+use crate::signals::uninterrupted;
 use crate::txn::{Outcome, Txn};
 use crate::waiting::lock;
 use crate::watch::WatchBuilder;
@@ -291,7 +292,7 @@ impl EngineHandle {
     fn wake(&self) {
         if let Some((_, waker)) = &self.thread {
             // If the socket's queue is full, a wakeup is already pending.
-            let _ = lock(waker).send("", zmq::DONTWAIT);
+            let _ = uninterrupted(|| lock(waker).send("", zmq::DONTWAIT));
         }
     }
 }
@@ -314,10 +315,10 @@ impl Drop for EngineHandle {
 /// Returns the sending and receiving sockets that wake the engine thread.
 fn wake_socket_pair(context: &zmq::Context) -> zmq::Result<(Socket, Socket)> {
     let wake_receiver = context.socket(zmq::PAIR)?;
-    wake_receiver.bind("inproc://dkv-calls")?;
+    uninterrupted(|| wake_receiver.bind("inproc://dkv-calls"))?;
     let waker = context.socket(zmq::PAIR)?;
     waker.set_linger(0)?;
-    waker.connect("inproc://dkv-calls")?;
+    uninterrupted(|| waker.connect("inproc://dkv-calls"))?;
     Ok((waker, wake_receiver))
 }
 

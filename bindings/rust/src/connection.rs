@@ -11,6 +11,7 @@ use zmq::{Context, PollItem, Socket, SocketEvent, DONTWAIT, PAIR, POLLIN};
 use crate::credentials::{Credentials, Key};
 use crate::error::Failure;
 use crate::resolver::Resolver;
+use crate::signals::uninterrupted;
 
 const REPLY_BYTES_MAX: i64 = 64 << 20;
 const REOPEN_MIN: Duration = Duration::from_millis(50);
@@ -58,6 +59,10 @@ impl Drop for Sockets {
         let unused_endpoint = format!("inproc://dkv-unused-{}", fastrand::u64(..));
         let _ = self.socket.monitor(&unused_endpoint, 0);
     }
+}
+
+fn receive_frame(socket: &Socket) -> Option<Vec<u8>> {
+    uninterrupted(|| socket.recv_bytes(DONTWAIT)).ok()
 }
 
 /// What a connection has shown of its node's liveness and leadership. A new connection resets it.
@@ -189,11 +194,11 @@ impl Connection {
 
     pub fn send_unauthenticated(&self, frame: &[u8]) -> bool {
         let socket = self.sockets.as_ref().filter(|_| self.is_connected());
-        socket.is_some_and(|it| it.socket.send(frame, DONTWAIT).is_ok())
+        socket.is_some_and(|it| uninterrupted(|| it.socket.send(frame, DONTWAIT)).is_ok())
     }
 
     pub fn receive(&self) -> Option<Vec<u8>> {
-        self.sockets.as_ref()?.socket.recv_bytes(DONTWAIT).ok()
+        receive_frame(&self.sockets.as_ref()?.socket)
     }
 
     /// Explains why the node is not responding, for use in error messages.
@@ -250,19 +255,21 @@ impl Connection {
             socket.set_curve_secretkey(&credentials.secret_key)?;
         }
         let monitor_endpoint = format!("inproc://dkv-monitor-{}-{}", self.id, fastrand::u64(..));
-        socket.monitor(&monitor_endpoint, i32::from(MONITORED_EVENTS))?;
+        uninterrupted(|| socket.monitor(&monitor_endpoint, i32::from(MONITORED_EVENTS)))?;
         let monitor = context.socket(PAIR)?;
         monitor.set_linger(0)?;
-        monitor.connect(&monitor_endpoint)?;
+        uninterrupted(|| monitor.connect(&monitor_endpoint))?;
         socket.set_ipv6(ip_address.is_ipv6())?;
-        socket.connect(&format!("tcp://{ip_address}"))?;
+        uninterrupted(|| socket.connect(&format!("tcp://{ip_address}")))?;
         Ok(Sockets { socket, monitor })
     }
 
     fn next_event(&self) -> Option<u16> {
-        let frames = self.sockets.as_ref()?.monitor.recv_multipart(DONTWAIT).ok()?;
-        let event = frames.first()?.first_chunk()?;
-        Some(u16::from_ne_bytes(*event))
+        // `recv_multipart` would lose the first frame if a signal interrupted it at the second.
+        let monitor = &self.sockets.as_ref()?.monitor;
+        let event = receive_frame(monitor)?;
+        let _endpoint = receive_frame(monitor);
+        Some(u16::from_ne_bytes(*event.first_chunk()?))
     }
 
     fn handle_event(&mut self, event: u16, credentials: Option<&Credentials>, now: Instant) {

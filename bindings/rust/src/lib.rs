@@ -44,6 +44,7 @@ mod redaction;
 mod resolver;
 mod retry_log;
 mod session;
+mod signals;
 mod txn;
 mod waiting;
 mod watch;

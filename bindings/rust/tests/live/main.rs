@@ -5,6 +5,8 @@ mod failover;
 mod leases;
 mod locks;
 mod outages;
+#[cfg(target_os = "linux")]
+mod signals;
 mod transactions;
 mod watches;
 
