@@ -116,3 +116,25 @@ jobs:
         run: |
           make bindings 2>&1 | tee "$RUNNER_TEMP/bindings.log"
           if grep ': skipped' "$RUNNER_TEMP/bindings.log"; then exit 1; fi
+
+  ruby:
+    name: Ruby 3.3 # it schedules threads differently from Debian 12's Ruby 3.1
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: debian:13
+      options: --init
+    steps:
+      - name: Install the toolchain
+        run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends ca-certificates git make python3-venv \
+            ruby ruby-ffi-rzmq ruby-msgpack libsodium23
+          git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - name: Test the Ruby client, and do not skip it
+        run: |
+          make bindings NAMES=ruby 2>&1 | tee "$RUNNER_TEMP/bindings.log"
+          if grep ': skipped' "$RUNNER_TEMP/bindings.log"; then exit 1; fi

@@ -53,6 +53,18 @@ class OutageTest < ClusterCase
     end
   end
 
+  def test_a_lock_is_renewed_after_a_failover_while_three_threads_compute
+    @kv.lock(name) do |lock|
+      kill_leader
+      busy = Array.new(3) { Thread.new { loop { (1..10_000).sum { |it| it * it } } } }
+      # Only a renewal can keep the lock for longer than this.
+      refute lock.wait_lost(lock.left)
+      assert(@kv.transaction { |t| t.if_held lock })
+    ensure
+      busy&.each(&:kill)
+    end
+  end
+
   def test_outage_loses_the_lock_and_the_waiter_acquires_it_afterwards
     held = @kv.acquire(name, ttl: 6)
     waiter, = start_contender { client.lock(name, ttl: 2, &:token) }

@@ -2,6 +2,7 @@
 
 # Unit tests that need no cluster: wire format, retry outcomes and credential validation.
 
+require "delegate"
 require "json"
 require "minitest/autorun"
 require "minitest/mock"
@@ -356,8 +357,9 @@ class KeyTest < Minitest::Test
 end
 
 class ConnectionTest < Minitest::Test
-  Handle = Struct.new(:socket, :closed) do
-    def close = closed.call
+  Handle = Struct.new(:name, :calls) do
+    def stop_monitoring = calls << "monitor ended"
+    def close = calls << "#{name} closed"
   end
 
   def test_only_true_turns_encryption_off
@@ -379,11 +381,62 @@ class ConnectionTest < Minitest::Test
     poller = Struct.new(:any) { def delete(_socket) = nil }.new
     connection = Dkv::Connection.new(nil, poller, "127.0.0.1:1", nil)
     %w[monitor socket].each do |name|
-      handle = Handle.new(nil, -> { order << "#{name} closed" })
-      connection.instance_variable_set("@#{name}", handle)
+      connection.instance_variable_set("@#{name}", Handle.new(name, order))
     end
-    LibZMQ.stub(:zmq_socket_monitor, ->(*) { order << "monitor ended" }) { connection.close }
+    connection.close
     assert_equal ["monitor ended", "monitor closed", "socket closed"], order
+  end
+end
+
+class ArgumentTest < Minitest::Test
+  # For each name of an argument, the calls that pass `bad` as it.
+  CLIENT_CALLS = {
+    "key" => [proc { |bad| put(bad, "v") }, proc { |bad| get(bad) }, proc { |bad| delete(bad) },
+              proc { |bad| watch(bad) }],
+    "value" => [proc { |bad| put("k", bad) }, proc { |bad| lock("l", value: bad) { nil } },
+                proc { |bad| acquire("l", value: bad) },
+                proc { |bad| try_acquire("l", value: bad) }],
+    "prefix" => [proc { |bad| list(prefix: bad) }, proc { |bad| list(prefix: bad, end: "z") },
+                 proc { |bad| watch(prefix: bad) }, proc { |bad| Dkv.prefix(bad) }],
+    "start" => [proc { |bad| list(start: bad) }],
+    "end" => [proc { |bad| list(end: bad) }],
+    "lock name" => [proc { |bad| lock(bad) { nil } }, proc { |bad| acquire(bad) },
+                    proc { |bad| try_acquire(bad) }, proc { |bad| holder(bad) }]
+  }.freeze
+  TRANSACTION_CALLS = {
+    "key" => [proc { |bad| if_value(bad, "=", "v") }, proc { |bad| if_exists(bad) },
+              proc { |bad| self.then.put(bad, "v") }, proc { |bad| self.then.get(bad) },
+              proc { |bad| self.then.delete(bad) }, proc { |bad| self.then.add(bad) }],
+    "value" => [proc { |bad| if_value("k", "=", bad) }, proc { |bad| self.then.put("k", bad) }],
+    "the end of a key range" => [proc { |bad| self.then.delete(..bad) }]
+  }.freeze
+
+  def assert_type_errors(receiver, calls_by_name)
+    [1234, :secret, ["secret"], Struct.new(:a, :b).new(1, 2)].each do |bad|
+      calls_by_name.each do |name, calls|
+        calls.each do |call|
+          error = assert_raises(TypeError) { receiver.instance_exec(bad, &call) }
+          assert_equal "#{name} must be a String, not #{bad.class}", error.message
+          assert_nil error.cause
+        end
+      end
+    end
+  end
+
+  def test_a_wrong_type_is_named_without_its_content
+    Dkv::Client.open("127.0.0.1:1", insecure: true) { |kv| assert_type_errors(kv, CLIENT_CALLS) }
+    Dkv::Transaction.new do |t|
+      assert_type_errors(t, TRANSACTION_CALLS)
+      assert_raises(TypeError) { t.then.delete(1...5) }
+      error = assert_raises(TypeError) { t.then.list("secret") }
+      assert_equal "keys must be a Range, not String", error.message
+    end
+  end
+
+  def test_wrapped_strings_and_ranges_of_symbols_are_accepted
+    plain = Dkv::Transaction.new { |t| t.then.put("k", "v").delete("a"..."b") }
+    other = Dkv::Transaction.new { |t| t.then.put("k", SimpleDelegator.new("v")).delete(:a...:b) }
+    assert_equal plain.body, other.body
   end
 end
 

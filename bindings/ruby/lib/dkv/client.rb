@@ -16,7 +16,7 @@ module Dkv
   #
   # Any request raises {Rejected} if it was definitely not applied. A write raises {Uncertain} if
   # its outcome is unknown. Timeouts are in seconds and include retries. Reads are linearizable by
-  # default. Keys and values are binary strings.
+  # default. Keys and values are binary strings, and passing another type raises TypeError.
   class Client
     ADDRESS = /\A[^\s@]+:\d+\z/
     KINDS = Hash.new(:once).merge!(
@@ -150,7 +150,9 @@ module Dkv
     def put_async(key, value, expected: OMITTED, lease: nil, ignore_lease: nil, **options)
       expected = check_expected(expected)
       lease_arguments = [lease&.to_int, ignore_lease] if lease || ignore_lease
-      call_async("put", key.b, value.b, expected, *lease_arguments, **options) do |response|
+      key = Wire.bytes(key, "key")
+      value = Wire.bytes(value, "value")
+      call_async("put", key, value, expected, *lease_arguments, **options) do |response|
         Written.new(response.result)
       end
     end
@@ -158,15 +160,16 @@ module Dkv
     # Like {#delete}, but returns a {Future}.
     def delete_async(key, expected: OMITTED, **options)
       expected = check_expected(expected)
-      call_async("delete", key.b, expected, **options) do |response|
+      call_async("delete", Wire.bytes(key, "key"), expected, **options) do |response|
         Deleted.new(1, response.result) unless response.result.zero?
       end
     end
 
     # Like {#get}, but returns a {Future}.
     def get_async(key, serializable: false, revision: nil, **options)
-      call_async("get", key.b, serializable, *revision, **options) do |response|
-        response.result && Item.of([key.b, *response.result])
+      key = Wire.bytes(key, "key")
+      call_async("get", key, serializable, *revision, **options) do |response|
+        response.result && Item.of([key.dup, *response.result])
       end
     end
 
@@ -199,9 +202,11 @@ module Dkv
     # @param timeout [Numeric, nil] the timeout for each page
     # @return [Array<Item>] sorted by key
     # @raise [Compacted] if the revision is compacted before the last page is read
-    def list(prefix: "", start: prefix, end: Wire.prefix_end(prefix), page_size: 1000,
-             keys_only: false, serializable: false, revision: 0, token: "".b, timeout: nil)
-      range = [start.b, binding.local_variable_get(:end).b, page_size]
+    def list(prefix: "", start: Wire.bytes(prefix, "prefix"), end: Wire.prefix_end(prefix),
+             page_size: 1000, keys_only: false, serializable: false, revision: 0, token: "".b,
+             timeout: nil)
+      stop = binding.local_variable_get(:end)
+      range = [Wire.bytes(start, "start"), Wire.bytes(stop, "end"), page_size]
       items = []
       from = nil
       loop do
@@ -229,7 +234,8 @@ module Dkv
     def watch(key = nil, prefix: nil, **options, &block)
       raise ArgumentError, "specify exactly one of `key` and `prefix:`" if key.nil? == prefix.nil?
 
-      watch = Watch.new(self, @engine, key ? key.b : Dkv.prefix(prefix), **options)
+      keys = key.nil? ? Dkv.prefix(prefix) : Wire.bytes(key, "key")
+      watch = Watch.new(self, @engine, keys, **options)
       block ? watch.each(&block) : watch
     ensure
       watch&.close if block
@@ -276,8 +282,9 @@ module Dkv
     def acquire(name, **options, &block) = acquire_lock(name, **options, on_timeout: -> {}, &block)
 
     # Like {#acquire}, but returns nil at once if the lock is already held.
-    def try_acquire(name, **options, &block)
-      acquire(name, **options, timeout: 0, &block) unless holder(name)
+    def try_acquire(name, value: "", **options, &block)
+      value = Wire.bytes(value, "value")
+      acquire(name, **options, value: value, timeout: 0, &block) unless holder(name)
     end
 
     # Looks up the current holder of a lock.
@@ -296,6 +303,7 @@ module Dkv
     # `ensure` can revoke it wherever an interrupt occurs.
     def acquire_lock(name, on_timeout:, ttl: 10, value: "", timeout: nil)
       queue = LockQueue.new(self, name)
+      value = Wire.bytes(value, "value")
       deadline = Deadline.new(timeout)
       retry_log = RetryLog.new("acquire lock #{name.inspect}")
       begin

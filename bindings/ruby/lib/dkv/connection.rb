@@ -1,7 +1,7 @@
 # frozen_string_literal: true
 
-require "ffi-rzmq"
 require_relative "resolver"
+require_relative "zeromq"
 
 module Dkv
   # What a connection has shown of its node's liveness and leadership. A new connection resets it.
@@ -96,22 +96,22 @@ module Dkv
     def update(now, &on_failed_handshake)
       changed = false
       open(now) if @phase == :closed && now >= @open_at
-      while @phase != :closed && (event = receive_from(@monitor))
+      while @phase != :closed && (event = @monitor.read)
         changed |= handle_event(event.unpack1("S"), now, &on_failed_handshake)
       end
       changed
     end
 
     def send(frame) = ready? && send_unauthenticated(frame)
-    def send_unauthenticated(frame) = connected? && @socket.send_string(frame, ZMQ::DONTWAIT) != -1
+    def send_unauthenticated(frame) = connected? && @socket.write(frame)
 
     # Returns the next frame, or nil. Extra frames of a multipart message are dropped.
-    def receive = @phase == :closed ? nil : receive_from(@socket)
+    def receive = @phase == :closed ? nil : @socket.read
 
     # Stop monitoring first: libzmq's I/O thread blocks forever if it sends an event to a closed
     # monitor.
     def close
-      LibZMQ.zmq_socket_monitor(@socket.socket, nil, 0) if @socket
+      @socket&.stop_monitoring
       [@monitor, @socket].compact.each do |socket|
         @poller.delete(socket)
         socket.close
@@ -138,23 +138,20 @@ module Dkv
       connect("inproc://dkv-monitor-#{object_id}-#{now}", ip_address)
       [@socket, @monitor].each { |it| @poller.register_readable(it) }
       @phase = :connecting
-    rescue ZMQ::ZeroMQError
+    rescue SystemCallError
       replace(now)
       @failure_reason = "cannot open a socket (check the open file limit with `ulimit -n`)"
     end
 
     def connect(monitor_endpoint, ip_address)
-      @socket = ZMQ::Socket.new(@context, ZMQ::DEALER)
+      @socket = @context.socket(ZMQ::DEALER)
       ipv6 = ip_address.start_with?("[") ? 1 : 0
-      OPTIONS.merge(curve_options, ZMQ::IPV6 => ipv6).each do |option, value|
-        bytes = value.is_a?(Integer) ? [value].pack("i") : value
-        LibZMQ.zmq_setsockopt(@socket.socket, option, bytes, bytes.bytesize)
-      end
-      LibZMQ.zmq_socket_monitor(@socket.socket, monitor_endpoint, MONITORED_EVENTS)
-      @monitor = ZMQ::Socket.new(@context, ZMQ::PAIR)
-      @monitor.setsockopt(ZMQ::LINGER, 0)
+      OPTIONS.merge(curve_options, ZMQ::IPV6 => ipv6).each { |it| @socket.set(*it) }
+      @socket.monitor(monitor_endpoint, MONITORED_EVENTS)
+      @monitor = @context.socket(ZMQ::PAIR)
+      @monitor.set(ZMQ::LINGER, 0)
       @monitor.connect(monitor_endpoint)
-      ZMQ::Util.error_check("zmq_connect", @socket.connect("tcp://#{ip_address}"))
+      @socket.connect("tcp://#{ip_address}")
     end
 
     # During key rotation the trust file lists two server keys, which are tried in turn. The one
@@ -170,12 +167,6 @@ module Dkv
     end
 
     def untried_keys = @credentials ? @credentials.current.server_keys - @failed_keys : []
-
-    def receive_from(socket)
-      frames = []
-      socket.recv_strings(frames, ZMQ::DONTWAIT)
-      frames[0]
-    end
 
     # Returns whether the connection was made or lost.
     def handle_event(event, now, &on_failed_handshake)

@@ -156,6 +156,8 @@ module Dkv
                  "run `chmod 600 #{path}`")
         end
         Source.new(path, File.binread(path))
+      rescue Errno::EINTR
+        retry # Opening a pipe waits for its writer, so a signal can interrupt it.
       rescue SystemCallError => e
         reject("cannot read #{Redaction.redact(path)}: #{SystemCallError.new(e.errno).message}")
       end

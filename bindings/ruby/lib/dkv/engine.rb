@@ -5,6 +5,7 @@ require_relative "interrupts"
 require_relative "leader_probe"
 require_relative "message"
 require_relative "nodes"
+require_relative "wake_pipe"
 require_relative "wire"
 
 module Dkv
@@ -40,7 +41,9 @@ module Dkv
       @credentials_in_use = credentials&.current
       @reload_at = Engine.now + RELOAD_INTERVAL
       @reloaded_after = 0 # attempts up to this id were sent with earlier credentials
+      @wake_pipe = WakePipe.new
       @poller = ZMQ::Poller.new
+      @poller.register_readable(@wake_pipe.reader)
       @nodes = Nodes.new(endpoints, credentials, @poller)
       @probe = LeaderProbe.new(@nodes)
       @mutex = Mutex.new # Guards the next four variables.
@@ -48,8 +51,6 @@ module Dkv
       @cancelled = []
       @outstanding = 0
       @stopping = false
-      @wake_reader, @wake_writer = IO.pipe
-      @poller.register_readable(@wake_reader)
       @messages = []
       @sent = {} # id => message
       @bytes_in_flight = 0 # Counted anew in each loop iteration.
@@ -77,7 +78,7 @@ module Dkv
       @mutex.synchronize do
         next if @stopping || forked? || future.settled?
 
-        @wake_writer.write("!") if @cancelled.empty?
+        @wake_pipe.wake if @cancelled.empty?
         @cancelled << future
       end
     end
@@ -94,11 +95,11 @@ module Dkv
     # Fails all pending calls and stops the thread.
     def stop
       @mutex.synchronize do
-        @wake_writer.write("!") if @thread.alive? && !@stopping
+        @wake_pipe.wake if @thread.alive? && !@stopping
         @stopping = true
       end
       @thread.join
-      [@wake_reader, @wake_writer].each(&:close)
+      @wake_pipe.close
     end
 
     private
@@ -117,7 +118,7 @@ module Dkv
 
     # Wake the thread first, so that an interrupt cannot leave a queued call without a wakeup.
     def accept(call)
-      @wake_writer.write("!") if @submitted.empty?
+      @wake_pipe.wake if @submitted.empty?
       @outstanding += 1
       @submitted << call
       nil
@@ -144,12 +145,13 @@ module Dkv
       @messages.each { |it| give_up(it, closed) }
     end
 
+    # The poll should be the only call here that releases the interpreter lock; see ZeroMQ.
     def run_once
       idle_until = Engine.now + IDLE_WAIT
       idle = !@stopping && @messages.all? { |it| it.held_until?(idle_until) }
-      idle &&= @nodes.deposed.empty?
+      idle &&= @nodes.deposed.empty? && !@credentials&.reading?
       @poller.poll(((idle ? IDLE_WAIT : POLL_INTERVAL) * 1000).to_i)
-      @wake_reader.read_nonblock(64, exception: false)
+      @wake_pipe.clear
       @now = Engine.now
       receive
       accept_submitted
@@ -173,7 +175,7 @@ module Dkv
         end
       end
       @nodes.all.each do |connection|
-        next unless connection.update(@now) { reload_credentials }
+        next unless connection.update(@now) { @reload_at = @now }
 
         handle_disconnect(connection)
         request_members(connection) if connection.ready?
@@ -182,14 +184,25 @@ module Dkv
 
     # Files are reloaded without waiting for a rejection, so that an old CA can retire.
     def maintain_credentials
-      reload_credentials if @now >= @reload_at || (@messages.any? && @nodes.authentication_error)
+      start_reading_credentials if @now >= @reload_at
+      reload_credentials if @messages.any? && @nodes.authentication_error
+      adopt_credentials
       switch_credentials unless @credentials.current.equal?(@credentials_in_use)
       @nodes.all.each { |it| authenticate(it) if it.connected? && !it.ready? }
     end
 
+    def start_reading_credentials
+      @reload_at = @now + RELOAD_INTERVAL if @credentials.start_reading(@now)
+    end
+
+    # Waits for the files, because they decide whether a rejected request fails.
     def reload_credentials
-      @reload_at = @now + RELOAD_INTERVAL
-      @reloaded_after = @last_id if @credentials&.reload(@now)
+      @credentials&.read(@now)
+      adopt_credentials
+    end
+
+    def adopt_credentials
+      @reloaded_after = @last_id if @credentials&.adopt
     end
 
     # Reloads the credentials after an authentication or permission error. If the request used older

@@ -14,11 +14,12 @@ module Dkv
     attr_reader :name
 
     def initialize(client, name)
-      raise ArgumentError, "lock name must not be empty" if name.empty?
+      bytes = Wire.bytes(name, "lock name")
+      raise ArgumentError, "lock name must not be empty" if bytes.empty?
 
       @client = client
       @name = name
-      @prefix = "#{name.b}/".b
+      @prefix = "#{bytes}/".b
     end
 
     def key_of(lease) = @prefix + lease.to_s(16)

@@ -10,7 +10,7 @@ module Dkv
     attr_reader :all
 
     def initialize(endpoints, credentials, poller)
-      @context = ZMQ::Context.new
+      @context = ZeroMQ::Context.new
       @new_connection = ->(address) { Connection.new(@context, poller, address, credentials) }
       @configured = endpoints.uniq
       @all = @configured.map(&@new_connection)
@@ -61,7 +61,7 @@ module Dkv
 
     def close
       @all.each(&:close)
-      @context.terminate
+      @context.close
     end
 
     private

@@ -40,7 +40,9 @@ module Dkv
     end
 
     # Compares the value as bytes. Always false for a missing key, even with "!=".
-    def if_value(keys, relation, value) = compare("value", keys, relation, value.b)
+    def if_value(keys, relation, value)
+      compare("value", keys, relation, Wire.bytes(value, "value"))
+    end
 
     # Compares the revision of the last put.
     def if_mod_revision(keys, relation, revision)
@@ -86,7 +88,7 @@ module Dkv
     private
 
     def compare(target, keys, relation, operand)
-      keys = keys.is_a?(Range) ? Wire.range(keys) : [keys.b]
+      keys = keys.is_a?(Range) ? Wire.range(keys) : [Wire.bytes(keys, "key")]
       @compares << [target, relation.to_s.encode(Encoding::UTF_8), operand, *keys]
       self
     end
@@ -104,16 +106,20 @@ module Dkv
 
       # Writes a key; the result is 1. See {Client#put} for `lease` and `ignore_lease`.
       def put(key, value, lease: nil, ignore_lease: nil)
-        write("put", key.b, value.b, nil, lease&.to_int, ignore_lease)
+        key = Wire.bytes(key, "key")
+        value = Wire.bytes(value, "value")
+        write("put", key, value, nil, lease&.to_int, ignore_lease)
       end
 
       # Deletes a key or a Range of keys; the result is the number of deleted keys.
       def delete(keys)
-        keys.is_a?(Range) ? write("delete_range", *Wire.range(keys)) : write("delete", keys.b)
+        return write("delete_range", *Wire.range(keys)) if keys.is_a?(Range)
+
+        write("delete", Wire.bytes(keys, "key"))
       end
 
       # Adds to a decimal integer, which is 0 if the key is absent; the result is the sum.
-      def add(key, by = 1) = write("add", key.b, by)
+      def add(key, by = 1) = write("add", Wire.bytes(key, "key"), by)
 
       # Grants a lease without automatic renewal; the result is its TTL in seconds. Use a random
       # `id`.
@@ -123,7 +129,7 @@ module Dkv
 
       # Reads a key, after the operations before this one; the result is an Item or nil.
       def get(key)
-        key = key.b
+        key = Wire.bytes(key, "key")
         append("get", key) { |found| found && Item.of([key, *found]) }
       end
 

@@ -31,21 +31,39 @@ module Dkv
       MessagePack.pack([name, *arguments])
     end
 
+    # Returns a key or value as a binary string. The error leaves out the content, which may be a
+    # secret.
+    def bytes(argument, name)
+      binary = argument.b if argument.respond_to?(:b)
+      return binary if binary.is_a?(String)
+
+      raise TypeError, "#{name} must be a String, not #{argument.class}"
+    end
+
     # Returns the exclusive upper bound of a prefix, or an empty string if it has none.
     def prefix_end(prefix)
-      stem = prefix.b.sub(/\xff+\z/n, "")
+      stem = bytes(prefix, "prefix").sub(/\xff+\z/n, "")
       stem.setbyte(-1, stem.getbyte(-1) + 1) unless stem.empty?
       stem
     end
 
     # Converts a Range, possibly beginless or endless, to the protocol's [start, end) pair.
     def range(keys)
-      stop = keys.end && (keys.exclude_end? ? keys.end : "#{keys.end.b}\0")
+      raise TypeError, "keys must be a Range, not #{keys.class}" unless keys.respond_to?(:end)
+
+      stop = keys.end && range_end(keys)
       if stop&.empty?
         raise ArgumentError, "invalid key range #{keys.inspect}: the end key must not be empty"
       end
 
       [keys.begin.to_s.b, stop.to_s.b]
+    end
+
+    def range_end(keys)
+      return keys.end if keys.exclude_end? && keys.end.is_a?(Symbol)
+
+      last = bytes(keys.end, "the end of a key range")
+      keys.exclude_end? ? last : "#{last}\0"
     end
 
     # Encodes a request frame. `header` holds the request ID, session ID, first sequence number,
@@ -73,6 +91,6 @@ module Dkv
       Reply.new(id, index, failures, revision, results, lag_ms)
     end
 
-    private_class_method :reply
+    private_class_method :range_end, :reply
   end
 end
