@@ -6,8 +6,6 @@
 #include <ctime>
 #include <system_error>
 
-#include "signals.hpp"
-
 namespace dkv {
 namespace {
 
@@ -44,7 +42,7 @@ Engine::Engine(const std::vector<std::string>& endpoints,
     throw std::system_error(errno, std::generic_category(), "pipe");
   wake_read_ = pipe_fds[0];
   wake_write_ = pipe_fds[1];
-  thread_ = start_thread([this] { run(); });
+  thread_ = std::thread([this] { run(); });
 }
 
 Engine::~Engine() {

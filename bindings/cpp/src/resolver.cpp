@@ -77,7 +77,7 @@ void Resolver::start_lookup() {
   std::promise<std::string> found;
   auto lookup = found.get_future();
   try {
-    start_thread([found = std::move(found), host = host_, port = port_]() mutable {
+    start_thread_without_signals([found = std::move(found), host = host_, port = port_]() mutable {
       found.set_value(look_up(host, port, 0));
     }).detach();
     lookup_ = std::move(lookup);

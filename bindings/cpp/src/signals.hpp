@@ -11,9 +11,10 @@
 namespace dkv {
 
 // Starts a thread that leaves signals to the program's own threads. The thread inherits its mask,
-// because a signal could arrive before it had set one itself.
+// because a signal could arrive before it had set one itself. It must not run the program's
+// callbacks, whose `raise` would do nothing, and whose child processes would inherit the mask.
 template <typename Function>
-std::thread start_thread(Function function) {
+std::thread start_thread_without_signals(Function function) {
   struct Mask {
     sigset_t previous;
     Mask() {
@@ -30,7 +31,6 @@ std::thread start_thread(Function function) {
 }
 
 // Repeats a libzmq call that a signal has interrupted, which can happen even if it does not wait.
-// The signals that `start_thread` leaves unblocked can also be sent with `kill`.
 template <typename Call>
 auto uninterrupted(Call call) {
   for (;;) {

@@ -86,9 +86,9 @@ void test_masks() {
 
   const auto lease = kv->lease(1h);
   const std::stop_callback on_client_thread(lease.stop_token(), [] {
-    check(is_blocked(SIGUSR1), "the client's thread leaves signals to the program's threads");
-    for (const int fault : {SIGSEGV, SIGBUS, SIGFPE, SIGILL})
-      check(!is_blocked(fault), "a fault on the client's thread reaches the program's handler");
+    // Otherwise `raise` would do nothing here, and a child process could not be terminated.
+    for (const int signal : {SIGTERM, SIGSEGV, SIGBUS, SIGFPE, SIGILL})
+      check(!is_blocked(signal), "the program's callback runs with the program's mask");
   });
   kv.reset();
   check(lease.stop_token().stop_requested(), "the callback has run");
@@ -100,6 +100,6 @@ int main() {
   test_masks();
   test_bundle_from_a_pipe();
   test_storm(SIGUSR1);
-  test_storm(SIGBUS);  // The client does not block this one, and `kill` can send it.
+  test_storm(SIGBUS);  // The resolver does not block this one, and `kill` can send it.
   return report_results();
 }
