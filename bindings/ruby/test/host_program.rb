@@ -55,6 +55,24 @@ class HostProgramTest < ClusterCase
     end
   end
 
+  def test_a_burst_of_denials_checks_the_credential_file_once_between_polls
+    endpoints = ENV.fetch("DKV_ENDPOINTS").split(",")
+    @clients << kv = Dkv::Client.new(endpoints, bundle: ENV.fetch("DKV_WRITER_BUNDLE"))
+    calls = []
+    trace = TracePoint.new(:c_call, :call) do |call|
+      next unless Thread.current.name == "dkv"
+
+      calls << call.method_id if %i[stat poll].include?(call.method_id)
+    end
+    trace.enable(target_thread: nil) do
+      # Calls with different timeouts go in separate messages.
+      denials = Array.new(40) { |number| kv.get_async(key, timeout: 30 + number) }
+      assert_equal ["denied"], denials.map { |it| it.error.code }.uniq
+    end
+    assert_includes calls, :stat
+    refute_includes calls.each_cons(2).to_a, %i[stat stat]
+  end
+
   # Sends a handled signal to every thread, over and over. Another process does that, because a
   # thread could only send while the others have released the interpreter lock.
   def in_a_storm_of_signals

@@ -428,6 +428,8 @@ class ArgumentTest < Minitest::Test
     Dkv::Transaction.new do |t|
       assert_type_errors(t, TRANSACTION_CALLS)
       assert_raises(TypeError) { t.then.delete(1...5) }
+      error = assert_raises(TypeError) { t.then.delete(5..) }
+      assert_equal "the start of a key range must be a String, not Integer", error.message
       error = assert_raises(TypeError) { t.then.list("secret") }
       assert_equal "keys must be a Range, not String", error.message
     end

@@ -145,13 +145,14 @@ module Dkv
       @messages.each { |it| give_up(it, closed) }
     end
 
-    # The poll should be the only call here that releases the interpreter lock; see ZeroMQ.
+    # Unless credentials are rejected, only the poll releases the interpreter lock; see ZeroMQ.
     def run_once
       idle_until = Engine.now + IDLE_WAIT
       idle = !@stopping && @messages.all? { |it| it.held_until?(idle_until) }
       idle &&= @nodes.deposed.empty? && !@credentials&.reading?
       @poller.poll(((idle ? IDLE_WAIT : POLL_INTERVAL) * 1000).to_i)
       @wake_pipe.clear
+      @read_since_poll = false
       @now = Engine.now
       receive
       accept_submitted
@@ -195,9 +196,11 @@ module Dkv
       @reload_at = @now + RELOAD_INTERVAL if @credentials.start_reading(@now)
     end
 
-    # Waits for the files, because they decide whether a rejected request fails.
+    # Waits for the files, because they decide whether a rejected request fails. That releases the
+    # interpreter lock, so all rejections that arrive together share one look at them.
     def reload_credentials
-      @credentials&.read(@now)
+      @credentials&.read(@now) unless @read_since_poll
+      @read_since_poll = true
       adopt_credentials
     end
 

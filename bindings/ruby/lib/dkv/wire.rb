@@ -56,7 +56,13 @@ module Dkv
         raise ArgumentError, "invalid key range #{keys.inspect}: the end key must not be empty"
       end
 
-      [keys.begin.to_s.b, stop.to_s.b]
+      [range_start(keys), stop.to_s.b]
+    end
+
+    def range_start(keys)
+      return keys.begin.to_s.b if keys.begin.nil? || keys.begin.is_a?(Symbol)
+
+      bytes(keys.begin, "the start of a key range")
     end
 
     def range_end(keys)
@@ -91,6 +97,6 @@ module Dkv
       Reply.new(id, index, failures, revision, results, lag_ms)
     end
 
-    private_class_method :range_end, :reply
+    private_class_method :range_start, :range_end, :reply
   end
 end
