@@ -3,8 +3,8 @@
     celery --app shop beat --scheduler dkv.celery:Scheduler
 
 Each entry of `beat_schedule` becomes a scheduled task, whose function sends the entry's task to
-the broker. The tasks run on the client's background thread, and take turns to use one more thread
-that sends. docs/reference/recipes.md lists the settings, and the differences from plain beat.
+the broker. The tasks run on the client's background thread, and take turns to use two more threads
+that send. docs/reference/recipes.md lists the settings, and the differences from plain beat.
 """
 
 import asyncio
@@ -26,6 +26,7 @@ from dkv.client._concurrency.gevent_compat import SharedEvent
 from dkv.recipes import AsyncScheduledRun, AsyncScheduledTask
 from dkv.recipes._base import check_count
 from dkv.recipes._blocking import run_into_future
+from dkv.recipes._scheduled_task.task import Slots
 
 __all__ = ["Scheduler"]
 
@@ -55,7 +56,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._resources = ExitStack()
         # For each entry, the due time of the last run that went through `apply_entry`.
         self._applied_runs: dict[str, float] = {}
-        self._send_error: Exception | None = None
+        # For each entry, the error of its current send. Two entries can be sent at once.
+        self._send_errors: dict[str, Exception] = {}
         # Wrap the method instead of overriding it, to see the errors of a subclass's override too.
         self.apply_async: Callable[..., Any] = self._apply_and_keep_error
         super().__init__(*args, **kwargs)
@@ -97,23 +99,23 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         return 0
 
     def close(self) -> None:
-        """Give a send five seconds to finish, record its outcome, and disconnect."""
+        """Give the sends five seconds to finish, record their outcomes, and disconnect."""
         with _defer_signals():
             self._resources.close()
         super().close()
 
-    def _apply_and_keep_error(self, *args: Any, **kwargs: Any) -> Any:
+    def _apply_and_keep_error(self, entry: Any, *args: Any, **kwargs: Any) -> Any:
         """Call the class's `apply_async`, and keep the error that `apply_entry` hides."""
         try:
-            return type(self).apply_async(self, *args, **kwargs)  # type: ignore[misc]
+            return type(self).apply_async(self, entry, *args, **kwargs)  # type: ignore[misc]
         except Exception as error:
-            self._send_error = error
+            self._send_errors[entry.name] = error
             raise
 
     def _start_tasks(self) -> list[AsyncScheduledTask]:
         with ExitStack() as stack:
             background = lowlevel.background_runner(stack.enter_context(Client()))
-            sender = _SendThread(background)
+            sender = _Sender(background, self.app.conf.broker_pool_limit)
             stack.callback(sender.close)
             tasks = self._create_tasks(background.kv, sender)
             stack.callback(background.run_cleanup, partial(_close_tasks, tasks, sender))
@@ -122,7 +124,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._resources = stack.pop_all()
         return tasks
 
-    def _create_tasks(self, kv: AsyncClient, sender: "_SendThread") -> list[AsyncScheduledTask]:
+    def _create_tasks(self, kv: AsyncClient, sender: "_Sender") -> list[AsyncScheduledTask]:
         max_attempts = _read_setting(self.app.conf, "beat_dkv_max_attempts", _DEFAULT_MAX_ATTEMPTS)
         check_count("beat_dkv_max_attempts", max_attempts)
         tasks = []
@@ -132,7 +134,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             try:
                 options = self._translate(entry.schedule) | {"max_attempts": max_attempts}
                 task = AsyncScheduledTask(kv, f"{self._prefix}{name}", send, **options)
-                task._share_slot(sender.slot)
+                task._share_slots(sender.slots)
                 tasks.append(task)
             except (Invalid, Misconfigured) as error:
                 refusals.append(f"\n  {name!r}: {error}")
@@ -156,9 +158,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         return {"cron": _to_cron(schedule), "timezone": timezone, "max_delay": deadline_s}
 
     def _send(self, entry: Any, due_s: float) -> None:
-        """Send an entry's task on the sender's thread. Raise if that fails, so it is retried."""
+        """Send an entry's task on a sender's thread. Raise if that fails, so it is retried."""
         self.app.set_current()  # `current_app` is per thread.
-        self._send_error = None
+        self._send_errors.pop(entry.name, None)
         if self._applied_runs.get(entry.name) == due_s:
             self.apply_async(entry, advance=False)
         else:
@@ -166,27 +168,58 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._applied_runs[entry.name] = due_s
             _unshare_headers(entry)
             self.apply_entry(entry)
-        if self._send_error:
-            raise self._send_error
+        if error := self._send_errors.get(entry.name):
+            raise error
+
+
+class _Sender:
+    """One thread for each slot, and no more, because Celery opens connections for each thread.
+
+    Attributes:
+        slots: A task holds one of these from before its claim until `send` has ended.
+    """
+
+    def __init__(self, background: lowlevel.BackgroundRunner, pool_limit: int | None) -> None:
+        healthy = asyncio.Lock()
+        # With only one connection, a second send would wait for it after its claim.
+        self.slots = Slots(healthy, failing=healthy if pool_limit == 1 else asyncio.Lock())
+        self._threads = [_SendThread(background) for _ in set(self.slots)]
+
+    async def send(
+        self, name: str, function: Callable[[float], None], run: AsyncScheduledRun
+    ) -> None:
+        """Use the first idle thread, so that the second connects only once two sends overlap."""
+        thread = next(thread for thread in self._threads if thread.is_idle)
+        await thread.send(name, function, run)
+
+    def abandon(self) -> None:
+        """Stop waiting for the sends in progress. Their attempts then count as interrupted."""
+        for thread in self._threads:
+            thread.abandon()
+
+    def close(self) -> None:
+        """Let the threads end, without waiting for them."""
+        for thread in self._threads:
+            thread.close()
 
 
 class _SendThread:
-    """The thread that uses the broker, or under gevent a greenlet.
+    """A thread that uses the broker, or under gevent a greenlet.
 
-    There is only one, because Celery opens connections for each thread that sends. Unlike an
-    executor's thread, it does not keep the process from exiting if the broker never replies.
-
-    Attributes:
-        slot: A task holds this from before its claim until `send` has ended.
+    Unlike an executor's thread, it lets the process exit if the broker never replies.
     """
 
     def __init__(self, background: lowlevel.BackgroundRunner) -> None:
-        self.slot = asyncio.Lock()
         self._jobs: deque[Callable[[], None]] = deque()
         self._wakeup = background.create_event()
         self._is_closed = False
         self._result: asyncio.Future[None] | None = None
         background.callback_starter(daemon=True)(self._serve)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the last send has ended."""
+        return self._result is None or self._result.done()
 
     async def send(
         self, name: str, function: Callable[[float], None], run: AsyncScheduledRun
@@ -201,14 +234,14 @@ class _SendThread:
                 await asyncio.wait([result], timeout=_WARNING_INTERVAL_S)
                 if not result.done():
                     _logger.warning(
-                        "sending %r still waits for the broker, and this beat sends no other task "
-                        "meanwhile; check the broker, or restart this beat",
+                        "sending %r still waits for the broker or the result store, which can hold "
+                        "up this beat's other tasks; check both, or restart this beat",
                         name,
                     )
         result.result()
 
     def abandon(self) -> None:
-        """Stop waiting for a send that is in progress. Its attempt then counts as interrupted."""
+        """Stop waiting for a send that is in progress."""
         if self._result:
             self._result.cancel()
 
@@ -225,7 +258,7 @@ class _SendThread:
                 self._jobs.popleft()()
 
 
-async def _close_tasks(tasks: list[AsyncScheduledTask], sender: _SendThread) -> None:
+async def _close_tasks(tasks: list[AsyncScheduledTask], sender: _Sender) -> None:
     """Close all tasks at once, so that none takes over the slot of one that has stopped."""
     timer = asyncio.get_running_loop().call_later(_SHUTDOWN_TIMEOUT_S, sender.abandon)
     await asyncio.gather(*(task.close() for task in tasks))

@@ -76,8 +76,7 @@ class Record(Struct, frozen=True, omit_defaults=True):
         last_run: The latest attempt. Its due time never decreases.
         skipped: The latest span of skipped runs.
         previous_failure: The latest attempt before `last_run` that has failed or was interrupted,
-            unless one has succeeded since. Only monitoring reads it, and a replica before 1.2.1
-            drops it.
+            unless one has succeeded since. A replica before 1.2.1 drops it.
     """
 
     schedule: str
@@ -96,12 +95,15 @@ class Record(Struct, frozen=True, omit_defaults=True):
             self.skipped.last if self.skipped else self.since,
         )
 
+    @property
+    def latest_failure(self) -> Attempt | None:
+        """The latest attempt that has failed or was interrupted, unless one has succeeded since."""
+        last = self.last_run
+        return last if last and last.outcome in ("failed", "interrupted") else self.previous_failure
+
     def with_claim(self, claim: Attempt) -> "Record":
         """Return the record with a new attempt, which must not hide that the last one failed."""
-        last = self.last_run
-        if last and last.outcome in ("failed", "interrupted"):
-            return replace(self, last_run=claim, previous_failure=last)
-        return replace(self, last_run=claim)
+        return replace(self, last_run=claim, previous_failure=self.latest_failure)
 
     def with_outcome(self, attempt: Attempt) -> "Record":
         """Return the record with the outcome of its last attempt."""

@@ -10,10 +10,11 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dkv import lowlevel
+from dkv import _timers, lowlevel
 from dkv.client import (
     AsyncClient,
     AsyncElection,
@@ -66,6 +67,18 @@ class _ClockError(Invalid):
         super().__init__(
             Code.BAD_REQUEST, f"this host's clock is at {now.isoformat()}, but {comparison}"
         )
+
+
+class Slots(NamedTuple):
+    """The locks with which the tasks of one process take turns. They may be the same lock.
+
+    Attributes:
+        healthy: The slot of tasks whose record shows no failure.
+        failing: The slot of the others, whose attempts may go on failing slowly.
+    """
+
+    healthy: asyncio.Lock
+    failing: asyncio.Lock
 
 
 class AsyncScheduledRun(BaseLeadership):
@@ -125,16 +138,16 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         self._ttl = ttl
         self._shutdown_timeout = shutdown_timeout
         self._pause = RetryPause(kv, f"run {self._description}")
-        self._slot: asyncio.Lock | None = None
+        self._slots: Slots | None = None
         self._reset_state()
 
-    def _share_slot(self, slot: asyncio.Lock) -> None:
-        """Call the function only while no other task with this slot calls its own.
+    def _share_slots(self, slots: Slots) -> None:
+        """Call the function only while no other task in the same slot calls its own.
 
-        A task waits for the slot before it tries its lock. So the wait costs the run no attempt,
+        A task waits for its slot before it tries its lock. So the wait costs the run no attempt,
         and leaves it to any replica that is free. It does not count towards `max_delay` either.
         """
-        self._slot = slot
+        self._slots = slots
 
     def _reset_state(self) -> None:
         self._is_stopping = False
@@ -169,7 +182,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
                 self._set_ready()
                 await self._pause.after(error)
                 if error.code is Code.QUOTA_EXCEEDED:
-                    await asyncio.sleep(_QUOTA_DELAY_S)
+                    await _timers.sleep(_QUOTA_DELAY_S)
 
     async def _step(self) -> None:
         """Read the record, and then wait for the next run, or try to change the record."""
@@ -197,16 +210,18 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
             await lowlevel.sleep_until(self._kv, wake_time.timestamp())
             return
         with self._held_slot:
-            waited = await self._take_slot()
+            waited = await self._take_slot(record)
             await self._compete(RUN_LOCK, stored, partial(self._advance, stored, record, waited))
 
-    async def _take_slot(self) -> timedelta:
-        """Wait for the slot, if the task shares one, and return how long that took."""
-        if self._slot is None:
+    async def _take_slot(self, record: Record) -> timedelta:
+        """Wait for a slot, if the task shares any, and return how long that took."""
+        if self._slots is None:
             return timedelta()
+        # The record decides, or else each replica would have to see the task fail for itself.
+        slot = self._slots.failing if record.latest_failure else self._slots.healthy
         asked_at = self._now()
-        await self._slot.acquire()
-        self._held_slot.callback(self._slot.release)
+        await slot.acquire()
+        self._held_slot.callback(slot.release)
         return self._now() - asked_at
 
     async def _compete(self, lock_name: bytes, stored: StoredRecord, work: _Turn) -> None:
@@ -229,16 +244,16 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
             async with self._child_task(self._warn_of_other_holder(holder)):
                 await wait_for_change(self._kv, revision, self._pause, key=holder.key)
         else:
-            await asyncio.sleep(RETRY_DELAY_S)
+            await _timers.sleep(RETRY_DELAY_S)
 
     async def _end_turn(self, turn: asyncio.Task[bool]) -> None:
         """Give the function time to finish, and then the turn to record its outcome."""
         self._is_stopping = True
         if (call := self._call) and not call.done():
             logger.info("%s is closing, and waits for its run", self._description)
-            await asyncio.wait([call], timeout=self._shutdown_timeout)
+            await _timers.wait([call], timeout=self._shutdown_timeout)
             await self._stop_function(call)
-        await asyncio.wait([turn], timeout=self._kv.timeout)
+        await _timers.wait([turn], timeout=self._kv.timeout)
         turn.cancel()
 
     # -- a turn ----------------------------------------------------------------------------------
@@ -390,7 +405,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         next_due = self._planner.schedule.next_after(claim.due)
         await lowlevel.sleep_until(self._kv, next_due.timestamp())
         while True:
-            await asyncio.sleep(self._next_overdue_warning_s - lowlevel.current_time(self._kv))
+            await _timers.sleep(self._next_overdue_warning_s - lowlevel.current_time(self._kv))
             self._next_overdue_warning_s = lowlevel.current_time(self._kv) + _WARNING_INTERVAL_S
             logger.warning(
                 "%s: the next run is due, and waits for %s, which has been running for %.0f s",
@@ -402,7 +417,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
     async def _warn_of_other_holder(self, holder: Item) -> None:
         """Keep warning if the lock's holder has claimed no run, as when a job is run by hand."""
         while True:
-            await asyncio.sleep(_WARNING_INTERVAL_S)
+            await _timers.sleep(_WARNING_INTERVAL_S)
             with suppress(RequestError):  # The client logs an outage.
                 record = (await self._store.read()).record
                 if record and record.last_run and record.last_run.token == holder.create_revision:

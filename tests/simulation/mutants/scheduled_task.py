@@ -118,7 +118,7 @@ SCHEDULED_TASK = (
         "claim_hides_a_failure",
         "A job that always fails looks healthy while it runs.",
         scenarios.failure_is_remembered_until_an_attempt_succeeds,
-        (Edit(Record, "with_claim", ", previous_failure=last", ""),),
+        (Edit(Record, "with_claim", ", previous_failure=self.latest_failure", ""),),
     ),
     Mutant(
         "any_outcome_clears_a_failure",
@@ -130,7 +130,7 @@ SCHEDULED_TASK = (
         "claim_needs_no_slot",
         "A replica claims a run that it cannot start.",
         scenarios.task_that_waits_for_its_slot_leaves_the_run_to_others,
-        (Edit(AsyncScheduledTask, "_take_slot", "self._slot is None", "True"),),
+        (Edit(AsyncScheduledTask, "_take_slot", "self._slots is None", "True"),),
     ),
     Mutant(
         "wait_for_the_slot_is_a_delay",
@@ -149,6 +149,12 @@ SCHEDULED_TASK = (
         "An outcome that cannot be recorded stops the other tasks.",
         scenarios.slot_is_held_only_for_the_claim_and_the_function,
         (Edit(AsyncScheduledTask, "_attempt", "self._held_slot.close()", "pass"),),
+    ),
+    Mutant(
+        "failing_task_takes_the_healthy_slot",
+        "Tasks that keep failing slowly stop the others.",
+        scenarios.task_that_was_interrupted_leaves_the_healthy_slot_free,
+        (Edit(AsyncScheduledTask, "_take_slot", "record.latest_failure", "False"),),
     ),
     Mutant(
         "run_gets_an_extra_attempt",

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from dkv import Invalid
 from dkv._limits import MS, SECOND
 from dkv.recipes import AsyncScheduledRun, AsyncScheduledTask
+from dkv.recipes._scheduled_task.task import Slots
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import EPOCH_MS, World
 
@@ -58,7 +59,7 @@ class Fleet:
         *,
         ahead_s: float = 0,
         wait: bool = True,
-        slot: asyncio.Lock | None = None,
+        slots: Slots | None = None,
         **options: Any,
     ) -> Replica:
         async def work(run: AsyncScheduledRun) -> None:
@@ -78,8 +79,8 @@ class Fleet:
         replica.engine.wall_offset_s = ahead_s
         options = {"every": 10, "ttl": 3, "retry_delay": 1} | options
         replica.task = AsyncScheduledTask(replica.kv, "job", work, **options)
-        if slot:
-            replica.task._share_slot(slot)
+        if slots:
+            replica.task._share_slots(slots)
         replica.run(replica.task.start(wait=wait))
         return replica
 
@@ -310,7 +311,7 @@ def failure_is_remembered_until_an_attempt_succeeds(fleet: Fleet) -> None:
 @_scenario
 def task_that_waits_for_its_slot_leaves_the_run_to_others(fleet: Fleet) -> None:
     slot = asyncio.Lock()
-    waiting = fleet.deploy(slot=slot)
+    waiting = fleet.deploy(slots=Slots(slot, slot))
     waiting.run(slot.acquire())
     fleet.run_to(14)
     assert not fleet.outcomes
@@ -326,7 +327,7 @@ def task_that_waits_for_its_slot_leaves_the_run_to_others(fleet: Fleet) -> None:
 @_scenario
 def wait_for_the_slot_does_not_count_as_a_delay(fleet: Fleet) -> None:
     slot = asyncio.Lock()
-    replica = fleet.deploy(slot=slot, max_delay=3)
+    replica = fleet.deploy(slots=Slots(slot, slot), max_delay=3)
     replica.run(slot.acquire())
     fleet.run_to(15)
     replica.loop.call_soon(slot.release)
@@ -338,7 +339,7 @@ def wait_for_the_slot_does_not_count_as_a_delay(fleet: Fleet) -> None:
 def slot_is_held_only_for_the_claim_and_the_function(fleet: Fleet) -> None:
     slot = asyncio.Lock()
     permit = fleet.admin.run(fleet.admin.kv.election("job/.running").campaign("operator"))
-    replica = fleet.deploy(slot=slot, ttl=60)
+    replica = fleet.deploy(slots=Slots(slot, slot), ttl=60)
     fleet.run_to(11)
     assert not slot.locked(), "the task keeps its slot while another replica has the lock"
     fleet.admin.run(permit.release())
@@ -347,6 +348,37 @@ def slot_is_held_only_for_the_claim_and_the_function(fleet: Fleet) -> None:
     replica.partition()
     fleet.run_to(13)
     assert not slot.locked(), "the task keeps its slot until the outcome is recorded"
+
+
+def _expect_failing_slot_until_a_success(fleet: Fleet) -> None:
+    """Deploy a replica that has only the record to go by, and follow its next three runs."""
+    slots = Slots(asyncio.Lock(), asyncio.Lock())
+    fleet.deploy(slots=slots)
+    for error, expected in (ValueError(), "failing"), (None, "failing"), (None, "healthy"):
+        fleet.error = error
+        count = len(fleet.starts)
+        fleet.world.run_until(lambda count=count: len(fleet.starts) > count, 15 * SECOND)
+        held = [name for name, slot in slots._asdict().items() if slot.locked()]
+        assert held == [expected], f"the task holds {held} instead of the {expected} slot"
+        fleet.run_to(fleet.now + 2)
+
+
+@_scenario
+def task_that_was_interrupted_leaves_the_healthy_slot_free(fleet: Fleet) -> None:
+    replica = fleet.deploy()
+    fleet.run_to(10.5)
+    replica.kill()
+    _expect_failing_slot_until_a_success(fleet)
+
+
+@_scenario
+def task_that_has_failed_leaves_the_healthy_slot_free_after_a_release(fleet: Fleet) -> None:
+    fleet.error = ValueError()
+    replica = fleet.deploy(max_attempts=2)
+    fleet.world.run_until(lambda: len(fleet.outcomes) == 3, 15 * SECOND)
+    replica.run(replica.task.close())
+    assert fleet.outcomes == ["running", "failed", "running", "released"]
+    _expect_failing_slot_until_a_success(fleet)
 
 
 def _kill_in_mid_run(fleet: Fleet, max_attempts: int) -> None:

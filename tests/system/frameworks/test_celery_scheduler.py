@@ -210,6 +210,100 @@ def test_hung_send_leaves_the_other_entries_to_another_beat(
     assert (hung.send_task.call_count, healthy.send_task.call_count) == (1, 2)
 
 
+def fail_once_and_hang(
+    beat: Any, kv: Client, memory: MemoryCluster, reply: threading.Event
+) -> list[str]:
+    """Send "poll", and let the retry of "report" hang. Return a list of the sends that begin."""
+    begun: list[str] = []
+
+    def send(name: str, *_args: Any, **_options: Any) -> None:
+        begun.append(name)
+        if name == "report":
+            if begun.count(name) > 1:
+                reply.wait()
+            raise ConnectionError
+
+    beat.send_task.side_effect = send
+    memory.advance(DAY)
+    wait_for_record(kv, "shop/report", "failed")
+    wait_for_record(kv, "shop/poll", "succeeded")
+    memory.advance(5)
+    wait_until(lambda: begun.count("report") == 2, "the retry has begun")
+    return begun
+
+
+@pytest.mark.parametrize("pool_limit", [None, 2])
+def test_entry_that_has_failed_does_not_hold_up_a_healthy_one(
+    start_beat: StartBeat,
+    kv: Client,
+    memory: MemoryCluster,
+    reply: threading.Event,
+    pool_limit: int | None,
+) -> None:
+    beat = start_beat({"report": DAY, "poll": 60}, broker_pool_limit=pool_limit)
+    begun = fail_once_and_hang(beat, kv, memory, reply)
+    count = begun.count("poll")
+    memory.advance(60)
+    wait_until(lambda: begun.count("poll") > count, "the healthy entry is sent")
+
+
+def test_entry_is_not_claimed_while_another_has_the_only_connection(
+    start_beat: StartBeat,
+    kv: Client,
+    memory: MemoryCluster,
+    reply: threading.Event,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr("dkv.celery._WARNING_INTERVAL_S", 0.1)
+    beat = start_beat({"report": DAY, "poll": 60}, broker_pool_limit=1)
+    fail_once_and_hang(beat, kv, memory, reply)
+    before = wait_for_record(kv, "shop/poll")
+    memory.advance(60)
+    caplog.clear()
+    wait_until(lambda: caplog.text.count("still waits") > 2, "beat has had time for a claim")
+    assert wait_for_record(kv, "shop/poll") == before
+
+
+def test_failure_of_one_send_is_not_blamed_on_the_other(
+    start_beat: StartBeat,
+    kv: Client,
+    memory: MemoryCluster,
+    reply: threading.Event,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    beat = start_beat({"report": DAY, "poll": 60})
+    report_reply = threading.Event()
+    fail_once_and_hang(beat, kv, memory, report_reply)
+    hung_send = beat.send_task = Mock(side_effect=lambda *_, **__: reply.wait())
+    memory.advance(60)
+    wait_until(lambda: hung_send.called, "the healthy entry is being sent")
+    report_reply.set()
+    wait_until(lambda: caplog.text.count("has failed") == 2, "the retry has failed")
+    reply.set()
+    assert wait_for_record(kv, "shop/poll", "finished_at")["last_run"]["outcome"] == "succeeded"
+
+
+def test_shutdown_abandons_both_sends(
+    start_beat: StartBeat,
+    kv: Client,
+    memory: MemoryCluster,
+    reply: threading.Event,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("dkv.celery._SHUTDOWN_TIMEOUT_S", 0)
+    schedules = {"report": DAY, "poll": 60}
+    beat = start_beat(schedules)
+    fail_once_and_hang(beat, kv, memory, reply)
+    hung_send = beat.send_task = Mock(side_effect=lambda *_, **__: reply.wait())
+    memory.advance(60)
+    wait_until(lambda: hung_send.called, "the healthy entry is being sent")
+    closing = threading.Thread(target=beat.close)
+    closing.start()
+    wait_until(lambda: not closing.is_alive(), "beat has stopped")
+    assert list_outcomes(kv, schedules) == ["interrupted", "interrupted"]
+
+
 def test_send_that_outlasts_its_lease_keeps_its_turn_and_is_recorded(
     start_beat: StartBeat,
     kv: Client,
