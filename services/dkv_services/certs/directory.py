@@ -58,7 +58,12 @@ from dkv_services.certs.authority import (
     create_authority,
     load_authority,
 )
-from dkv_services.certs.planted_files import has_own_file, is_planted, list_own_files
+from dkv_services.certs.planted_files import (
+    has_own_file,
+    is_planted,
+    list_own_files,
+    refuse_if_planted,
+)
 from dkv_services.certs.revocation_file import (
     REVOCATION_FILE,
     RevocationRecord,
@@ -155,7 +160,7 @@ class CertificateDirectory:
             stems.update(path.name.removesuffix(suffix) for path in paths)
         suffixes = (*_KEY_SUFFIXES, *_CERTIFICATE_SUFFIXES)
         for name in (*_AUTHORITY_FILES, *map("".join, product(sorted(stems), suffixes))):
-            has_own_file(self.path / name)
+            refuse_if_planted(self.path / name)
 
     def __exit__(
         self,
@@ -259,7 +264,7 @@ class CertificateDirectory:
         if has_own_file(path):
             archive = self.path / "retired" / fingerprint(self.trust().authority_keys[-1])
             archive.mkdir(parents=True, exist_ok=True)
-            has_own_file(archive)  # It may have been planted since the directory was opened.
+            refuse_if_planted(archive)  # It may have appeared since the directory was opened.
             targets = (archive / (f"{path.name}.{n}" if n else path.name) for n in count())
             path.replace(next(target for target in targets if not exists(target)))
 
@@ -394,7 +399,7 @@ class CertificateDirectory:
         if has_own_file(self.cert_path(name)):
             old_name = f"{name}-{old.serial}"
             for path in (self.cert_path(old_name), self.key_path(old_name)):
-                has_own_file(path)  # Refuse a planted file now, not between the two renames.
+                refuse_if_planted(path)  # Fail now, not between the two renames.
             self.cert_path(name).replace(self.cert_path(old_name))
             self._rename_key(name, old.serial)
         # If an earlier run was interrupted between the two renames, `certify` moves the old key.

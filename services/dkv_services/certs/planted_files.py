@@ -26,6 +26,11 @@ def has_own_file(path: Path) -> bool:
     return status is not None
 
 
+def refuse_if_planted(path: Path) -> None:
+    """Raise as `has_own_file` does. A missing file is fine."""
+    has_own_file(path)
+
+
 def list_own_files(directory: Path, *patterns: str) -> list[Path]:
     """Like `list_matching`, but pass over what other users may have planted."""
     return [path for path in list_matching(directory, *patterns) if not is_planted(path)]
@@ -34,7 +39,7 @@ def list_own_files(directory: Path, *patterns: str) -> list[Path]:
 def is_planted(path: Path) -> bool:
     """Return whether another user may have planted a file."""
     try:
-        has_own_file(path)
+        refuse_if_planted(path)
     except CertificateError:
         return True
     except OSError:  # Whoever needs the file will report why it cannot be reached.
