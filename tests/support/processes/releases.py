@@ -7,8 +7,8 @@ from pathlib import Path
 from tests.support.processes.cluster import NODE_COMMAND, Cluster
 
 ROOT = Path(__file__).resolve().parents[3]
-# The latest release before this version (1.2.0), from which the nightly tests upgrade.
-PREVIOUS_RELEASE = "a0c93a4b59412e88136bd112b843d37cbab94f38"
+# The latest release before this version (1.2.1), from which the nightly tests upgrade.
+PREVIOUS_RELEASE = "0d61711ed6d904b5e2fb1239f993468fa211c4a8"
 
 
 def use_source(cluster: Cluster, source: Path | None, *names: str) -> None:
