@@ -104,7 +104,10 @@ def build_recovered_state(
 
 
 class RaftHarness:
-    """The Raft core of n1 in a cluster of three, starting from a log with the given terms."""
+    """The Raft core of n1 in a cluster of three, starting from a log with the given terms.
+
+    A `config` replaces those three voters. A node that is `joining` was added to a cluster.
+    """
 
     def __init__(
         self,
@@ -112,9 +115,13 @@ class RaftHarness:
         term: int = 0,
         commit: int = 1,
         bootstrapped: bool = True,
+        joining: bool = False,
+        config: Configuration | None = None,
         retention: LogRetention | None = RETENTION,
     ) -> None:
         start = build_recovered_state(*terms, term=term, commit=commit, bootstrapped=bootstrapped)
+        configs = (config,) if config else start.config_history
+        start = start._replace(joining=joining, config_history=configs)
         self.raft = Raft(start, 101, RaftSettings(retention=retention), Random(1))
         self.counters = self.raft.counters
         self.raft.peers = {"n2": N2, "n3": N3}  # Normally learned from incoming messages.

@@ -15,7 +15,7 @@ from dkv._limits import INT_MAX, KIB
 from dkv._protocol.results import BackupMetadata, ListResult
 from dkv_actors.core.kv.incarnation import Incarnation
 from dkv_actors.core.kv.state import State
-from dkv_actors.core.kv.steps import KEYS_PER_STEP
+from dkv_actors.core.kv.steps import KEYS_PER_STEP, STEP_US
 from dkv_actors.core.kv.store import Store
 from dkv_actors.core.kv.version import Version, id_at, version_bytes
 from dkv_actors.core.limits import StateLimits
@@ -232,3 +232,13 @@ def test_first_part_is_unaffected_by_writes_between_its_steps() -> None:
     packed = read.step()
     assert packed is not None
     assert unpack_op_responses(packed) == [expected]
+
+
+def test_listing_many_leases_is_charged_to_the_turn() -> None:
+    """A turn ends only when its budget is spent, so free steps would hold up the heartbeats."""
+    replica = create_bootstrapped_replica()
+    replica.request(*[("lease_grant", lease, 5_000) for lease in range(1, KEYS_PER_STEP + 2)])
+    read = SteppedRead(replica.state, (("snapshot",),))
+    start_us = replica.state.budget.spent_us
+    assert read.step() is None
+    assert replica.state.budget.spent_us - start_us >= STEP_US

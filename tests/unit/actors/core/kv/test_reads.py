@@ -13,7 +13,7 @@ import pytest
 from dkv._errors import Code
 from dkv._limits import MAX_LIST_BYTES
 from dkv._protocol.ops import operation
-from dkv._protocol.results import ListResult
+from dkv._protocol.results import ListResult, SpaceResult, SpaceRow
 from dkv_actors.core.kv.version import Version
 from tests.support.actors.replica import (
     Replica,
@@ -317,3 +317,12 @@ def test_space_is_charged_for_each_version_that_it_adds_up() -> None:
         return replica.state.budget.spent_us - start_us
 
     assert measure_cost_us(b"a/") >= measure_cost_us(b"b/") + 1_000
+
+
+def test_page_of_space_scans_a_bounded_number_of_bytes() -> None:
+    replica = create_bootstrapped_replica()
+    for number in range(50):
+        replica.put(b"%d" % number, bytes(MAX_LIST_BYTES // 16))
+    page = SpaceResult(*replica.read("space").result)
+    assert 0 < SpaceRow(*page.rows[0]).key_count < 50
+    assert page.token

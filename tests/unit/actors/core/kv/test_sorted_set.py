@@ -48,6 +48,14 @@ def test_sorted_set_can_become_empty_again() -> None:
     assert list(keys.iter_from(b"")) == [b""]
 
 
+def test_blocks_stay_small_as_values_are_added() -> None:
+    """Each change copies a block, so with only one, a write would take longer for every key."""
+    values = SortedSet(0)
+    for value in range(1_000):
+        values.add(value)
+    assert max(map(len, values._blocks)) < 100
+
+
 def test_garbage_collector_tracks_few_elements() -> None:
     """The set stores its elements in blocks. Tracked blocks would lengthen every collection."""
     values = SortedSet(0)

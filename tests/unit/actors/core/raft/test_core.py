@@ -21,6 +21,7 @@ from dkv_actors.core.messages.messages import (
     AppendAccepted,
     AppendEntries,
     AppendRejected,
+    AppliedUpTo,
     Apply,
     BaseAdvanced,
     Commit,
@@ -46,7 +47,7 @@ from dkv_actors.core.messages.messages import (
 )
 from dkv_actors.core.raft import forwarding, handlers
 from dkv_actors.core.raft.configuration import pack_change, pack_configuration
-from dkv_actors.core.raft.core import RoleChangeEvent
+from dkv_actors.core.raft.core import HeartbeatEvent, RoleChangeEvent
 from dkv_actors.core.raft.handlers import MAX_TERM
 from dkv_actors.core.raft.progress import MAX_INFLIGHT_MESSAGES
 from dkv_actors.core.raft.roles import Candidate, Follower, Leader, PreCandidate
@@ -304,6 +305,24 @@ def test_different_entry_with_same_index_and_term_is_fatal() -> None:
         )
 
 
+@pytest.mark.parametrize(("commit", "base"), [(3, 0), (4, 0), (3, 3)])
+def test_committed_entry_with_another_term_on_the_leader_is_fatal(commit: int, base: int) -> None:
+    harness = RaftHarness(1, 1, 1, commit=commit)
+    if base:
+        harness.receive(N1, BaseAdvanced(entry_position(build_log(1, 1)[base - 1])))
+    with pytest.raises(FatalError, match="committed entry 3 has a different term"):
+        harness.receive(N2, replace(harness.append(prev=3, term=2), prev_term=2))
+
+
+def test_append_that_begins_in_the_compacted_log_is_accepted() -> None:
+    harness = RaftHarness(1, 1, 1, commit=4)
+    delayed_append = harness.append(1, 1, 1, 1, prev=1, term=1)
+    harness.receive(N1, BaseAdvanced(harness.raft.log.last))
+    assert sent_after_sync(harness.receive(N2, delayed_append)) == [
+        (N2, AppendAccepted(term=1, index=5, checksum=build_log(1, 1, 1, 1)[4].checksum))
+    ]
+
+
 def test_rejected_append_carries_conflict_hint() -> None:
     harness = RaftHarness(1, 1, 3, 3)
     outbox = harness.receive(
@@ -338,6 +357,14 @@ def test_follower_detects_loss_of_acknowledged_entries() -> None:
             N2, Heartbeat(term=1, round=1, commit_index=1, match_index=3, min_match_index=0)
         )
     )
+
+
+def test_heartbeat_that_reveals_lost_entries_gets_no_response() -> None:
+    harness = RaftHarness(1, 1)
+    outbox = harness.receive(N2, replace(harness.heartbeat(), match_index=4))
+    assert [(destination, type(msg)) for destination, msg in outbox] == [
+        (Local.LOG, DeclareDataLost)
+    ]
 
 
 def test_entries_are_applied_once_when_committed_and_persisted() -> None:
@@ -411,7 +438,8 @@ def test_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     """Figure 8 of the Raft paper: entry 2 is on a majority, but may still be overwritten."""
     harness = RaftHarness(1)
     harness.become_leader()
-    harness.receive(N2, AppendAccepted(term=2, index=2, checksum=build_log(1)[1].checksum))
+    for peer in (N2, N3):
+        harness.receive(peer, AppendAccepted(term=2, index=2, checksum=build_log(1)[1].checksum))
     assert harness.raft.commit_index == 1
     last = harness.raft.log.last
     harness.receive(N2, AppendAccepted(term=2, index=3, checksum=last.checksum))
@@ -445,6 +473,34 @@ def test_acknowledgement_with_wrong_checksum_is_ignored() -> None:
     harness.receive(N2, AppendAccepted(term=2, index=3, checksum=b"another!"))
     assert harness.raft.role.progress["n2"].match_index == 0  # type: ignore[union-attr]
     assert harness.counters.get("acknowledgements_diverged") == 1
+
+
+def test_follower_that_has_diverged_is_sent_the_checksum_that_stops_it() -> None:
+    harness = create_leader()
+    harness.propose(N1)
+    diverged = harness.raft.log.last
+    harness.propose(N1, batch=2)
+    outbox = harness.receive(N2, AppendAccepted(term=2, index=diverged.index, checksum=b"another!"))
+    (probe,) = sent_to(N2, outbox)
+    assert (probe.prev_index, probe.prev_checksum) == (diverged.index, diverged.checksum)
+
+
+def test_acknowledgement_beyond_the_leaders_log_is_ignored() -> None:
+    harness = create_leader()
+    committed = harness.raft.commit_index
+    harness.receive(N2, AppendAccepted(term=2, index=committed + 1, checksum=b"unknown!"))
+    harness.propose(N1)
+    harness.persist()
+    assert harness.raft.commit_index == committed
+
+
+def test_acknowledgement_of_an_entry_that_is_no_longer_in_memory_counts() -> None:
+    harness = RaftHarness(1, 1, commit=3)
+    harness.become_leader()
+    harness.raft.log.evict(max_bytes=0, keep_from=3)
+    harness.receive(N2, AppendAccepted(term=2, index=2, checksum=build_log(1)[1].checksum))
+    heartbeats = [msg for msg in sent_to(N2, harness.wait(100 * MS)) if isinstance(msg, Heartbeat)]
+    assert [msg.match_index for msg in heartbeats] == [2]
 
 
 def test_acknowledgement_from_unknown_disk_id_is_ignored() -> None:
@@ -631,6 +687,26 @@ def test_frequent_heartbeats_do_not_flood_log_or_gateway() -> None:
     assert harness.raft.state_machine.dispatched_index == 3
 
 
+def test_follower_reports_its_lag_until_it_has_caught_up() -> None:
+    harness = RaftHarness(1, commit=2)
+
+    def report() -> tuple[bool, int]:
+        harness.wait(harness.raft.timing.heartbeat_us)
+        outbox = harness.receive(N2, replace(harness.heartbeat(), commit_index=3))
+        (event,) = harness.raft.take_events()
+        assert isinstance(event, HeartbeatEvent)
+        (alive,) = sent_to(Local.GATEWAY, outbox)
+        return event.is_caught_up, alive.lag
+
+    assert report() == (False, 2)
+    harness.receive(N2, harness.append(1, prev=2, term=1, commit=3))
+    harness.persist()
+    harness.receive(N1, AppliedUpTo(3))
+    assert report() == (True, 0)
+    harness.receive(N2, harness.append(prev=3, term=1, commit=4))
+    assert not harness.raft.has_caught_up
+
+
 def test_election_timeout_is_randomized_once_per_term() -> None:
     harness = RaftHarness(1)
     raft = harness.raft
@@ -708,6 +784,21 @@ def test_every_change_of_role_is_reported() -> None:
     roles = [event.role for event in harness.raft.events if isinstance(event, RoleChangeEvent)]
     assert [type(role) for role in roles] == [PreCandidate, Candidate, Leader, Follower]
     assert roles[-1] is harness.raft.role
+
+
+def test_leader_measures_and_forgets_each_committed_entry() -> None:
+    """It keeps a record of each entry until then, which would otherwise fill its memory."""
+    harness = create_leader()
+    harness.propose(N1)
+    acknowledge_last(harness, N2, N3)
+    assert harness.raft.commit_latency.total == 2
+
+
+def test_duration_of_the_last_sync_is_kept_through_writes_without_one() -> None:
+    """A leader hands over if its disk is slow, and learns of that only from here."""
+    harness = RaftHarness(1)
+    harness.receive(N1, Persisted(sequence=0, sync_us=900 * MS), Persisted(sequence=0))
+    assert harness.raft.log_sync_us == 900 * MS
 
 
 def test_state_machine_must_not_report_an_entry_that_it_was_not_sent() -> None:

@@ -4,7 +4,10 @@
 terms.
 """
 
+import dataclasses
+
 import pytest
+from msgspec.structs import replace
 
 from dkv._limits import MIB
 from dkv_actors.core.messages.address import Local
@@ -18,6 +21,7 @@ from dkv_actors.core.messages.messages import (
 )
 from dkv_actors.core.raft.settings import RETENTION, LogRetention
 from tests.support.actors.raft_harness import (
+    CONFIG,
     N1,
     N2,
     RaftHarness,
@@ -42,6 +46,17 @@ def trim_replicated_log(*, keep_log: bool) -> list[AdvanceBase]:
     )
     outbox += harness.receive(N1, Durable(LOG_LENGTH))
     return [msg for msg in sent_to(Local.LOG, outbox) if isinstance(msg, AdvanceBase)]
+
+
+def test_idle_follower_trims_its_log_at_a_heartbeat() -> None:
+    # Until the bootstrap has stored a configuration, every turn does maintenance anyway.
+    config = dataclasses.replace(CONFIG, index=1)
+    harness = RaftHarness(*[1] * LOG_LENGTH, term=1, commit=LOG_LENGTH, config=config)
+    harness.receive(N2, harness.heartbeat())
+    harness.receive(N1, Durable(LOG_LENGTH))
+    harness.wait(harness.raft.timing.heartbeat_us)
+    outbox = harness.receive(N2, replace(harness.heartbeat(), min_match_index=LOG_LENGTH))
+    assert AdvanceBase(LOG_LENGTH - RETENTION.catch_up_entries) in sent_to(Local.LOG, outbox)
 
 
 def test_entries_that_every_member_has_are_trimmed_except_the_newest() -> None:
@@ -110,6 +125,20 @@ def test_follower_accepts_no_entries_while_log_is_full_of_unapplied_entries() ->
     harness.raft.state_machine.dispatched_index = 30
     harness.receive(N1, Durable(index=30))
     assert any(write.entries for write in persist_requests(harness.receive(N2, append)))
+
+
+@pytest.mark.parametrize("full", ["disk", "log"])
+def test_full_follower_still_accepts_an_append_without_entries(full: str) -> None:
+    """After a restart, it learns only from this how far it may commit, and then trim, its log."""
+    if full == "disk":
+        harness = RaftHarness(1)
+        harness.receive(N1, DiskSpaceChanged(DiskPressure.CRITICAL))
+    else:
+        harness = create_follower_with_large_entries(150, RETENTION._replace(bytes=8 * MIB))
+        harness.raft.state_machine.dispatched_index = 17
+    last = harness.raft.log.last
+    outbox = harness.receive(N2, harness.append(prev=last.index, term=1))
+    assert sent_after_sync(outbox) == [(N2, AppendAccepted(1, last.index, last.checksum))]
 
 
 def test_entries_beyond_durable_index_are_never_trimmed() -> None:
