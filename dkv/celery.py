@@ -115,7 +115,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def _start_tasks(self) -> list[AsyncScheduledTask]:
         with ExitStack() as stack:
             background = lowlevel.background_runner(stack.enter_context(Client()))
-            sender = _Sender(background, self.app.conf.broker_pool_limit)
+            sender = _SendPool(background, self.app.conf.broker_pool_limit)
             stack.callback(sender.close)
             tasks = self._create_tasks(background.kv, sender)
             stack.callback(background.run_cleanup, partial(_close_tasks, tasks, sender))
@@ -124,7 +124,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._resources = stack.pop_all()
         return tasks
 
-    def _create_tasks(self, kv: AsyncClient, sender: "_Sender") -> list[AsyncScheduledTask]:
+    def _create_tasks(self, kv: AsyncClient, sender: "_SendPool") -> list[AsyncScheduledTask]:
         max_attempts = _read_setting(self.app.conf, "beat_dkv_max_attempts", _DEFAULT_MAX_ATTEMPTS)
         check_count("beat_dkv_max_attempts", max_attempts)
         tasks = []
@@ -172,7 +172,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             raise error
 
 
-class _Sender:
+class _SendPool:
     """One thread for each slot, and no more, because Celery opens connections for each thread.
 
     Attributes:
@@ -258,7 +258,7 @@ class _SendThread:
                 self._jobs.popleft()()
 
 
-async def _close_tasks(tasks: list[AsyncScheduledTask], sender: _Sender) -> None:
+async def _close_tasks(tasks: list[AsyncScheduledTask], sender: _SendPool) -> None:
     """Close all tasks at once, so that none takes over the slot of one that has stopped."""
     timer = asyncio.get_running_loop().call_later(_SHUTDOWN_TIMEOUT_S, sender.abandon)
     await asyncio.gather(*(task.close() for task in tasks))
