@@ -14,6 +14,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
 from copy import copy
 from functools import partial
 from typing import Any
@@ -31,6 +32,8 @@ from dkv.recipes._scheduled_task.task import Slots
 __all__ = ["Scheduler"]
 
 _logger = logging.getLogger(__name__)
+# The entry that this thread or greenlet is sending. An override may pass on a renamed copy of it.
+_entry_name: ContextVar[str] = ContextVar("entry_name")
 
 # With 5 s between the attempts, this outlasts a broker that is down for more than an hour.
 _DEFAULT_MAX_ATTEMPTS = 1_000
@@ -109,7 +112,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         try:
             return type(self).apply_async(self, entry, *args, **kwargs)  # type: ignore[misc]
         except Exception as error:
-            self._send_errors[entry.name] = error
+            self._send_errors[_entry_name.get(entry.name)] = error
             raise
 
     def _start_tasks(self) -> list[AsyncScheduledTask]:
@@ -160,6 +163,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def _send(self, entry: Any, due_s: float) -> None:
         """Send an entry's task on a sender's thread. Raise if that fails, so it is retried."""
         self.app.set_current()  # `current_app` is per thread.
+        _entry_name.set(entry.name)
         self._send_errors.pop(entry.name, None)
         if self._applied_runs.get(entry.name) == due_s:
             self.apply_async(entry, advance=False)

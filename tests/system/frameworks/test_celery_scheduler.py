@@ -5,6 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
+from copy import copy
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -156,6 +157,22 @@ def test_error_of_an_overridden_apply_async_is_a_failure(
 ) -> None:
     start_beat({"orders": DAY}, beat_dkv_max_attempts=1)
     monkeypatch.setattr("dkv.celery.Scheduler.apply_async", Mock(side_effect=ConnectionError))
+    memory.advance(DAY)
+    assert wait_for_record(kv, "shop/orders", "finished_at")["last_run"]["outcome"] == "failed"
+
+
+def test_error_of_a_renamed_copy_is_a_failure_of_its_entry(
+    start_beat: StartBeat, kv: Client, memory: MemoryCluster
+) -> None:
+    beat = start_beat({"orders": DAY}, beat_dkv_max_attempts=1)
+    beat.send_task.side_effect = ConnectionError
+
+    def apply_for_tenant(entry: Any) -> None:
+        entry = copy(entry)
+        entry.name += "@tenant"
+        type(beat).apply_entry(beat, entry)
+
+    beat.apply_entry = apply_for_tenant
     memory.advance(DAY)
     assert wait_for_record(kv, "shop/orders", "finished_at")["last_run"]["outcome"] == "failed"
 
