@@ -30,6 +30,7 @@ _UNREAD_CALLS = 1_024
 # that JSON lacks. Their count shows that the port accepts the flood's frames.
 GRPC_ARRIVAL = "Check started"
 _CALLS_PER_MARKER = 16
+_guess_numbers = count()
 
 
 def marker_call(stream: int) -> bytes:
@@ -46,38 +47,47 @@ def _inflating_request(descriptor: Descriptor) -> MessageDict:
     return {}
 
 
-def _grpc_calls(method: Method, request: MessageDict, token: str, reads: bool) -> Iterator[bytes]:
-    headers = raw.header_block(method.name, token=token)
-    body = raw.encode_request(method.name, request)
-    flags = raw.END_STREAM
-    if method.streams_requests:
-        body *= _MESSAGES_PER_STREAM
-        flags = 0
+def _bodies(
+    method: Method, request: MessageDict, encode: Callable[[MessageDict], bytes]
+) -> Iterator[bytes]:
+    """Return a body for each call. Every login has its own guess, because equal ones are cheap."""
+    if method.name == "Auth.Authenticate":
+        return (encode(request | {"password": f"guess {number}"}) for number in _guess_numbers)
+    return repeat(encode(request) * (_MESSAGES_PER_STREAM if method.streams_requests else 1))
+
+
+def _grpc_calls(
+    method: Method, request: MessageDict, token: str, reads: bool, user_agent: str
+) -> Iterator[bytes]:
+    headers = raw.header_block(method.name, token=token, **{"user-agent": user_agent})
+    bodies = _bodies(method, request, partial(raw.encode_request, method.name))
+    flags = 0 if method.streams_requests else raw.END_STREAM
     yield raw.PREFACE + (raw.OPEN_WINDOWS if reads else raw.ZERO_STREAM_WINDOW)
     # With endless unread calls, the port would end the attack by closing the connection.
     streams = count(1, 2) if reads else range(1, 2 * _UNREAD_CALLS, 2)
     for number, stream in enumerate(streams):
         is_marker = number % _CALLS_PER_MARKER == 1
-        yield marker_call(stream) if is_marker else raw.call(stream, headers, body, flags)
+        yield marker_call(stream) if is_marker else raw.call(stream, headers, next(bodies), flags)
 
 
 def _json_calls(method: Method, request: MessageDict, token: str) -> Iterator[bytes]:
-    body = dump(to_json(method.request(**request)))
-    body *= _MESSAGES_PER_STREAM if method.streams_requests else 1
+    bodies = _bodies(method, request, lambda fields: dump(to_json(method.request(**fields))))
     # The HTTP counterpart of the gRPC health service is a monitoring endpoint.
     target = f"POST {method.json_paths[0]}" if method.path else "GET /metrics"
     head = f"{target} HTTP/1.1\r\nHost: h\r\nAuthorization: {token}\r\n"
-    return repeat(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
+    return (f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body for body in bodies)
 
 
-def create_senders(method: Method, token: str, reads: bool) -> list["Sender"]:
+def create_senders(method: Method, token: str, reads: bool, user_agent: str) -> list["Sender"]:
     """Return four senders: a costly and an inflating request, each over gRPC and JSON."""
     senders = []
     for request in (
         costly_request(method.request.DESCRIPTOR),
         _inflating_request(method.request.DESCRIPTOR),
     ):
-        senders.append(Sender(partial(_grpc_calls, method, request, token, reads), reads))
+        senders.append(
+            Sender(partial(_grpc_calls, method, request, token, reads, user_agent), reads)
+        )
         senders.append(Sender(partial(_json_calls, method, request, token), reads))
     return senders
 

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from itertools import chain, count, cycle, product, repeat
 
 import pytest
@@ -142,9 +143,15 @@ def flood_port(
     return flood(node.etcd.address(), senders)
 
 
-def callers(*methods: str, token: str = "", reads: bool = True) -> list[Sender]:
+def callers(
+    *methods: str, token: str = "", reads: bool = True, user_agent: str = "flood"
+) -> list[Sender]:
     """Return senders that call these methods. `reads` is whether they read the responses."""
-    return [sender for name in methods for sender in create_senders(METHODS[name], token, reads)]
+    return [
+        sender
+        for name in methods
+        for sender in create_senders(METHODS[name], token, reads, user_agent)
+    ]
 
 
 def test_mixed_flood(node: Cluster) -> None:
@@ -187,6 +194,15 @@ def test_flood_of_logins(node: Cluster) -> None:
     senders = _COPIES * callers("Auth.Authenticate")
     attack = flood_port(node, unauthenticated=senders, unprivileged=senders)
     assert_harmless(node, attack, ["Authenticate InvalidArgument", GRPC_ARRIVAL])
+
+
+@pytest.mark.nightly
+def test_flood_of_java_watches_with_an_invalid_token(node: Cluster) -> None:
+    """Unlike other rejected calls, these stay open for a while."""
+    java_callers = partial(callers, "Watch.Watch", token="wrong", user_agent="grpc-java")
+    senders = _COPIES // 2 * (java_callers() + java_callers(reads=False))
+    attack = flood_port(node, unauthenticated=senders, unprivileged=senders)
+    assert_harmless(node, attack, ["Watch Unauthenticated", GRPC_ARRIVAL])
 
 
 @pytest.mark.nightly

@@ -7,9 +7,10 @@ snapshots, have bcrypt hashes. etcd knows only those, so they still work after a
 import asyncio
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
+from dataclasses import dataclass, field
 from functools import partial
 from hmac import compare_digest
 from typing import Any, NamedTuple, TypeVar
@@ -72,9 +73,21 @@ class Login(NamedTuple):
     attempts: int = 0
 
 
-class _QueuedLogin(NamedTuple):
+@dataclass(eq=False, repr=False, slots=True)
+class _Job:
+    """A password check, and the logins that share it.
+
+    Attributes:
+        key: Is equal for the logins that may share the check. It contains the password.
+        login: The one of these logins that has the highest priority.
+        check: Runs on a thread, and returns the result.
+        waiters: A future for each login that still waits for the result.
+    """
+
+    key: Hashable
     login: Login
     check: Callable[[], object]
+    waiters: set[asyncio.Future[Any]] = field(default_factory=set)
 
 
 _DEFAULT_LOGIN = Login()
@@ -84,18 +97,23 @@ class PasswordChecker:
     """Checks passwords on a small thread pool, in an order that a login flood cannot monopolize.
 
     Hosts are served round-robin. Within a host, which may be a proxy, the connection with the
-    fewest attempts goes first, and then the user name with the fewest pending logins.
+    fewest attempts goes first, and then the user name with the fewest pending checks.
+
+    Simultaneous logins from one host share a check if they have the same name and password. jetcd
+    logs in for each call until it has a token, and gives up a watch whose login fails.
     """
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(_THREADS, "passwords")
         self._running = 0
-        # Jobs by host, in round-robin order, and then by the future for the job's result.
-        self._waiting: dict[str, dict[asyncio.Future[Any], _QueuedLogin]] = {}
+        self._jobs: dict[Hashable, _Job] = {}  # The waiting and the running jobs, by key.
+        # An ordered set of jobs for each host. The hosts are in round-robin order.
+        self._waiting: dict[str, dict[_Job, None]] = {}
 
     async def hash_for_etcd(self, password: str, login: Login = _DEFAULT_LOGIN) -> str | None:
         """Hash a new password, or return None if it exceeds `MAX_PASSWORD_BYTES`."""
-        return await self._run(_hash_for_etcd, password, login)
+        # Every hash needs its own salt, so this job is never shared.
+        return await self._run(_hash_for_etcd, password, login, subject=object())
 
     async def verify(
         self, password: str, password_hash: str, login: Login = _DEFAULT_LOGIN
@@ -107,11 +125,8 @@ class PasswordChecker:
         Raises:
             EtcdError: Too many logins are waiting.
         """
-        return bool(
-            await self._run(
-                lambda password_bytes: _verify(password_bytes, password_hash), password, login
-            )
-        )
+        check = partial(_verify, password_hash=password_hash)
+        return bool(await self._run(check, password, login, subject=password_hash))
 
     async def derive_signing_key(
         self, password: str, user: User, login: Login = _DEFAULT_LOGIN
@@ -129,28 +144,39 @@ class PasswordChecker:
         Raises:
             EtcdError: Too many logins are waiting.
         """
-        return await self._run(
-            lambda password_bytes: _derive_signing_key(password_bytes, user),
-            password,
-            login,
-        )
+        check = partial(_derive_signing_key, user=user)
+        return await self._run(check, password, login, subject=user)
 
-    async def _run(self, check: Callable[[bytes], T], password: str, login: Login) -> T | None:
+    async def _run(
+        self, check: Callable[[bytes], T], password: str, login: Login, subject: Hashable
+    ) -> T | None:
+        """Return the result of `check`, which depends only on the password and on `subject`."""
         password_bytes = password.encode(errors="surrogatepass")
         if len(password_bytes) > MAX_PASSWORD_BYTES:
             return None
-        jobs = self._waiting.setdefault(login.host, {})
-        # A connection's first attempt is never rejected. Such attempts cannot grow the queue
-        # without bound, because the number of connections is limited.
-        if login.attempts and len(jobs) >= ETCD_MAX_LOGINS:
-            raise too_many_requests()
+        key = (login.host, login.name, password_bytes, subject)
+        job = self._jobs.get(key) or self._enqueue(_Job(key, login, partial(check, password_bytes)))
+        if login.attempts < job.login.attempts:
+            job.login = login
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        jobs[result] = _QueuedLogin(login, partial(check, password_bytes))
+        job.waiters.add(result)
         self._start_jobs()
         try:
             return await result
         finally:
-            jobs.pop(result, None)
+            job.waiters.remove(result)
+            if not job.waiters and job in self._waiting.get(login.host, ()):
+                del self._waiting[login.host][job], self._jobs[key]
+
+    def _enqueue(self, job: _Job) -> _Job:
+        jobs = self._waiting.setdefault(job.login.host, {})
+        # A connection's first attempt is never rejected. Such attempts cannot grow the queue
+        # without bound, because the number of connections is limited.
+        if job.login.attempts and len(jobs) >= ETCD_MAX_LOGINS:
+            raise too_many_requests()
+        jobs[job] = None
+        self._jobs[job.key] = job
+        return job
 
     def _start_jobs(self) -> None:
         while self._waiting and self._running < _THREADS:
@@ -158,17 +184,21 @@ class PasswordChecker:
             jobs = self._waiting.pop(host)
             if jobs:
                 self._waiting[host] = jobs
-                result = _pick_next_job(jobs)
+                job = _pick_next_job(jobs)
+                del jobs[job]
                 self._running += 1
-                check = result.get_loop().run_in_executor(self._threads, jobs.pop(result).check)
+                check = asyncio.get_running_loop().run_in_executor(self._threads, job.check)
                 # For fairness, the event loop has one queue of callbacks per user, selected by a
                 # context variable (`TASK_OWNER`). An empty context bypasses those queues, so that
                 # the next job does not wait behind this caller's other work.
-                check.add_done_callback(partial(self._finish, result), context=Context())
+                check.add_done_callback(partial(self._finish, job), context=Context())
 
-    def _finish(self, result: asyncio.Future[Any], check: asyncio.Future[Any]) -> None:
+    def _finish(self, job: _Job, check: asyncio.Future[Any]) -> None:
         self._running -= 1
-        if not result.done():
+        del self._jobs[job.key]
+        for result in job.waiters:
+            if result.cancelled():
+                continue
             if error := check.exception():
                 result.set_exception(error)
             else:
@@ -176,11 +206,9 @@ class PasswordChecker:
         self._start_jobs()
 
 
-def _pick_next_job(jobs: dict[asyncio.Future[Any], _QueuedLogin]) -> asyncio.Future[Any]:
-    name_counts = Counter(job.login.name for job in jobs.values())
-    return min(
-        jobs, key=lambda future: (jobs[future].login.attempts, name_counts[jobs[future].login.name])
-    )
+def _pick_next_job(jobs: dict[_Job, None]) -> _Job:
+    name_counts = Counter(job.login.name for job in jobs)
+    return min(jobs, key=lambda job: (job.login.attempts, name_counts[job.login.name]))
 
 
 def _hash_for_etcd(password_bytes: bytes) -> str:

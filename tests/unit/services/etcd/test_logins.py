@@ -8,8 +8,10 @@ password.
 import asyncio
 import threading
 from base64 import b64encode
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -22,6 +24,7 @@ from dkv._protocol.access import User
 from dkv.client import AsyncClient
 from dkv_actors.core.kv.access import Access, apply_change
 from dkv_actors.core.messages.payloads import TRUSTED_CALLER
+from dkv_services.etcd.auth import passwords
 from dkv_services.etcd.auth.authenticator import Authenticator
 from dkv_services.etcd.auth.caller import DelegatedIdentity
 from dkv_services.etcd.auth.passwords import _THREADS, Login, PasswordChecker, hash_password
@@ -43,6 +46,7 @@ from dkv_services.etcd.port_client import PortClient
 from tests.support.etcd.handlers import PortFixture, expect_error, with_port
 from tests.support.etcd.passwords import cheap_hash
 from tests.support.etcd.secured_port import connect
+from tests.support.waiting import async_wait_until
 
 KEY = SigningKey(bytes(32))
 PUBLIC_KEY = bytes(KEY.verify_key)
@@ -78,24 +82,100 @@ def test_overlong_password_or_expensive_hash_never_matches() -> None:
 def test_too_many_concurrent_logins_are_rejected() -> None:
     async def log_in() -> None:
         checker = PasswordChecker()
-        password_hash = cheap_hash("x")
+        password_hash = cheap_hash("0")
         # Keep the threads busy. Since Python 3.14, a login whose check finishes immediately does
         # not yield to the other logins, and would free a queue slot for the last login.
         release_threads = threading.Event()
         for _ in range(_THREADS):
             checker._threads.submit(release_threads.wait)
         logins = [
-            checker.verify("x", password_hash, Login(attempts=n))
+            checker.verify(str(n), password_hash, Login(attempts=n))
             for n in range(_THREADS + ETCD_MAX_LOGINS + 1)
         ]
         results = asyncio.gather(*logins, return_exceptions=True)
         # The callback runs after all logins have queued.
         asyncio.get_running_loop().call_soon(release_threads.set)
         *first, last = await results
-        assert (set(first), str(last)) == ({True}, "etcdserver: too many requests")
-        assert await checker.verify("x", password_hash)
+        assert first == [True] + (len(first) - 1) * [False]
+        assert str(last) == "etcdserver: too many requests"
+        assert await checker.verify("0", password_hash)
 
     asyncio.run(log_in())
+
+
+@contextmanager
+def held_checks() -> Iterator[tuple[threading.Event, list[bytes]]]:
+    """Make password checks wait for the event, and list the passwords that they receive."""
+    release = threading.Event()
+    checked: list[bytes] = []
+
+    def hold(check: Callable[..., object], password: bytes, **arguments: object) -> object:
+        checked.append(password)
+        release.wait()
+        return check(password, **arguments)
+
+    checks = {name: getattr(passwords, name) for name in ("_verify", "_derive_signing_key")}
+    with patch.multiple(
+        passwords, **{name: partial(hold, check) for name, check in checks.items()}
+    ):
+        try:
+            yield release, checked
+        finally:
+            release.set()
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_equal_logins_from_one_host_share_a_check(is_known: bool) -> None:
+    user = replace(WEB_USER, password=cheap_hash("sesame"))
+    checker = PasswordChecker()
+
+    def log_in(password: str, login: Login, user: User = user) -> Awaitable[object]:
+        if is_known:
+            return checker.derive_signing_key(password, user, login)
+        return checker.verify(password, user.password, login)
+
+    async def run() -> None:
+        with held_checks() as (release, checked):
+            same = [log_in("sesame", Login("a", "web", n)) for n in range(2 * ETCD_MAX_LOGINS)]
+            others = [
+                log_in("wrong", Login("a", "web")),
+                log_in("sesame", Login("b", "web")),
+                log_in("sesame", Login("a", "other")),
+                log_in("sesame", Login("a", "web"), replace(user, password=cheap_hash("new"))),
+            ]
+            results = asyncio.gather(*same, *others)
+            asyncio.get_running_loop().call_soon(release.set)
+            await results
+            assert len(checked) == 1 + len(others)
+            await log_in("sesame", Login("a", "web"))  # No result is kept.
+            assert len(checked) == 2 + len(others)
+        assert not checker._jobs
+
+    asyncio.run(run())
+
+
+def test_shared_check_is_dropped_only_when_all_its_callers_have_left() -> None:
+    checker = PasswordChecker()
+    password_hash = cheap_hash("kept")
+
+    def start(password: str) -> asyncio.Task[bool]:
+        return asyncio.create_task(checker.verify(password, password_hash))
+
+    async def run() -> None:
+        with held_checks() as (release, checked):
+            leaving = [start(f"running {number}") for number in range(_THREADS)]
+            leaving += [start("dropped"), start("dropped"), start("kept")]
+            staying = start("kept")
+            await asyncio.sleep(0)
+            for login in leaving:
+                login.cancel()
+            await asyncio.wait(leaving)
+            release.set()
+            assert await staying
+            await async_wait_until(lambda: not checker._jobs, "no password is kept")
+            assert b"dropped" not in checked
+
+    asyncio.run(run())
 
 
 def after(change: ops.AccessUnassign | ops.AccessPassword) -> Access:
@@ -198,7 +278,7 @@ def test_other_hosts_names_and_connections_overtake_a_flood_of_logins() -> None:
     started: list[Login] = []
 
     async def log_in(checker: PasswordChecker, login: Login) -> None:
-        await checker._run(lambda _password: started.append(login), "x", login)
+        await checker._run(lambda _password: started.append(login), "x", login, subject=object())
 
     async def run() -> None:
         checker = PasswordChecker()
@@ -207,6 +287,21 @@ def test_other_hosts_names_and_connections_overtake_a_flood_of_logins() -> None:
 
     asyncio.run(run())
     assert started[_THREADS : _THREADS + 2] == honest
+
+
+def test_shared_check_has_the_priority_of_its_best_login() -> None:
+    started: list[bytes] = []
+
+    async def run() -> None:
+        checker = PasswordChecker()
+        checker._threads = ThreadPoolExecutor(1)
+        logins = [*((str(n), 1) for n in range(10)), ("sesame", 2), ("sesame", 0)]
+        await asyncio.gather(
+            *(checker._run(started.append, text, Login(attempts=n), None) for text, n in logins)
+        )
+
+    asyncio.run(run())
+    assert started[_THREADS] == b"sesame"
 
 
 def test_a_user_with_many_certificates_leaves_clients_for_others_and_admins() -> None:

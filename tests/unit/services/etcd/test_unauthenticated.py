@@ -86,7 +86,8 @@ async def test_login_flood_does_not_block_other_connections_from_same_host(
     await port.kv.access.set_password("web", cheap_hash("sesame", 1, 1 << 20))
     attacker = make_connections(dispatcher.budgets).open("10.0.0.1")
     flood = [
-        expect_error(log_in(dispatcher, "", "x", attacker)) for _ in range(2 * ETCD_MAX_LOGINS)
+        expect_error(log_in(dispatcher, "", f"guess {number}", attacker))
+        for number in range(2 * ETCD_MAX_LOGINS)
     ]
     *errors, token = await asyncio.gather(*flood, log_in(dispatcher, "10.0.0.1", "sesame"))
     assert token
