@@ -120,6 +120,7 @@ class _Watch:
         self.id = watch_id
         self.keys = keys
         self.position = position
+        self.start_revision = position.revision + 1
         self.user = stream.call.user
         self.budget = stream.call.account.budget
         self.prev_kv = request.prev_kv
@@ -335,12 +336,7 @@ class _Stream:
                 if watch := self._watches.get(request.cancel_request.watch_id):
                     self._cancel(watch, await self._read_store_revision())
             elif request.HasField("progress_request"):
-                self._last_progress_target = await self._read_store_revision()
-                if not self._pending_progress_requests:
-                    self._next_progress_target = self._last_progress_target
-                if self._error is None:
-                    self._pending_progress_requests += 1
-                self._has_work.set()
+                self._accept_progress_request(await self._read_store_revision())
 
     async def _read_store_revision(self) -> int:
         """Read the node's revision. The feed may lag behind a write that the client has seen."""
@@ -520,12 +516,24 @@ class _Stream:
         return ChangeBatch(changes, batch.position._replace(revision=revision))
 
     # -- Progress notifications ------------------------------------------------------------------
+    def _accept_progress_request(self, store_revision: int) -> None:
+        """Queue a progress request, or drop it as etcd does if a watch starts in the future."""
+        if self._error is None and self._have_all_started(store_revision):
+            self._last_progress_target = store_revision
+            if not self._pending_progress_requests:
+                self._next_progress_target = store_revision
+            self._pending_progress_requests += 1
+            self._has_work.set()
+
+    def _have_all_started(self, revision: int) -> bool:
+        """Return whether every watch may resume after `revision`, as a progress response allows."""
+        return all(watch.start_revision <= revision + 1 for watch in self._watches.values())
+
     def _respond_to_progress_request(self) -> None:
         """Respond to a progress request once the feed is far enough. All watches must be synced."""
         target = max(self._highest_revision, self._next_progress_target)
         revision = self.feed.position.revision if self._watches else target
-        has_started = (watch.position.revision <= revision for watch in self._watches.values())
-        if revision >= target and (not self._watches or any(has_started)):
+        if revision >= target and self._have_all_started(revision):
             self._pending_progress_requests -= 1
             self._next_progress_target = self._last_progress_target
             self.enqueue(revision, pb.WatchResponse(watch_id=_NO_WATCH))

@@ -354,7 +354,3 @@ NEGATIVE_START_REVISION = _difference(
 IGNORED_PROGRESS_REQUEST = _difference(
     "ignored_progress_request", "dkv responds to progress requests that etcd ignores"
 )
-PROGRESS_BEFORE_START = _difference(
-    "progress_before_start",
-    "A progress request waits while all watches of its stream start at a future revision",
-)

@@ -82,6 +82,7 @@ class UserWatches:
         self, user: str, dkv: Store, etcd: Store, state: State, counts: Counter[str]
     ) -> None:
         self._user = user
+        self._dkv_store = dkv
         self._etcd_store = etcd
         self._dkv = _Stream(dkv, user)
         self._etcd = _Stream(etcd, user)
@@ -89,6 +90,7 @@ class UserWatches:
         self._watches = state.watches[user]
         self._counts = counts
         self._compared_revision = 0
+        self._next_revisions: dict[int, int] = {}  # Where each watch's uncompared events begin.
 
     def close(self) -> None:
         self._dkv.call.cancel()
@@ -101,10 +103,17 @@ class UserWatches:
             self._create(request["create_request"])
         elif "cancel_request" in request:
             self._cancel(request["cancel_request"]["watch_id"])
-        elif self._watches and not self._has_started_watch():
-            self._counts[differences.PROGRESS_BEFORE_START.name] += 1
-        else:
+        elif self._started_watches().keys() == self._watches.keys():
             self._check_progress()
+        else:
+            self._check_no_progress()
+
+    def _check_no_progress(self) -> None:
+        """Check that both stores drop a progress request: the next response is a rejection."""
+        for stream in self._dkv, self._etcd:
+            stream.call.send(progress_request={})
+            assert stream.request(create_request={"key": b"b", "range_end": b"a"})["canceled"]
+        self._counts["dropped progress requests"] += 1
 
     def _check_progress(self) -> None:
         """Request a progress notification from dkv. Whether etcd sends one depends on timing."""
@@ -128,6 +137,7 @@ class UserWatches:
             self._cancel_in_etcd(watch_id, differences.COMPACTED_WATCH_ID)
         else:
             self._watches[watch_id] = request
+            self._next_revisions[watch_id] = start if start > 0 else self._state.revision + 1
             self._compared_revision = 0
 
     def _explain_rejection(
@@ -163,19 +173,41 @@ class UserWatches:
         assert self._etcd.request(cancel_request={"watch_id": watch_id})["canceled"]
         self._counts[difference.name] += 1
 
-    def _has_started_watch(self) -> bool:
-        starts = (request.get("start_revision", 0) for request in self._watches.values())
-        return any(start <= self._state.revision + 1 for start in starts)
+    def _started_watches(self) -> dict[int, MessageDict]:
+        return {
+            watch_id: request
+            for watch_id, request in self._watches.items()
+            if request.get("start_revision", 0) <= self._state.revision + 1
+        }
+
+    def _receive_dkv_events(self) -> None:
+        """Wait for all of dkv's events so far, which precede a progress notification."""
+        started = self._started_watches()
+        if started.keys() == self._watches.keys():
+            self._check_progress()
+            return
+        # This stream gets no notification. One with only the started watches counts the events.
+        replay = _Stream(self._dkv_store, ROOT)
+        with replay.call:
+            replay_ids = {}
+            for watch_id, request in started.items():
+                fields = {"watch_id": 0, "start_revision": self._next_revisions[watch_id]}
+                response = replay.request(create_request=request | fields)
+                replay_ids[watch_id] = response.get("watch_id", 0)
+            assert replay.request(progress_request={}).keys() == {"header", "watch_id"}
+        for watch_id, replay_id in replay_ids.items():
+            while len(self._dkv.events[watch_id]) < len(replay.events[replay_id]):
+                self._dkv.receive()
 
     def compare_events(self) -> None:
         """Compare the events up to the current revision.
 
-        dkv's progress notification follows all earlier events. Then wait until etcd has sent as
-        many events as dkv. If it sends more, then this comparison or the next one fails.
+        Wait until etcd has sent as many events as dkv. If it sends more, then this comparison or
+        the next one fails.
         """
-        if self._compared_revision == self._state.revision or not self._has_started_watch():
+        if self._compared_revision == self._state.revision or not self._started_watches():
             return
-        self._check_progress()
+        self._receive_dkv_events()
         self._etcd.receive_queued()
         for watch_id in sorted({*self._dkv.events, *self._etcd.events}):
             actual = self._dkv.events.pop(watch_id, [])
@@ -186,6 +218,8 @@ class UserWatches:
             check_equal(f"the events of {self._watches.get(watch_id)}", actual, expected)
             self._counts["events"] += len(actual)
         self._compared_revision = self._state.revision
+        for watch_id in self._started_watches():
+            self._next_revisions[watch_id] = self._state.revision + 1
 
     def check_permissions(self) -> None:
         """Check that dkv cancels the watches whose keys etcd no longer lets the user read."""

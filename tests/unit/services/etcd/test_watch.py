@@ -107,10 +107,14 @@ async def test_filters_and_future_start_revisions(port: WatchFixture) -> None:
     await port.kv.put("k", "1")
     await port.kv.delete("k")
     await port.kv.put("k", "2")
+    messages = [await stream.read() for _ in range(4)]
+    stream.send(cancel_request={"watch_id": 4})  # It would keep the stream from reporting progress.
+    messages += await stream.read_until_progress()
     deliveries = sorted(
-        (message["watch_id"], message["revision"]) for message in await stream.read_until_progress()
+        (message["watch_id"], message["revision"], "events" in message) for message in messages
     )
-    assert deliveries == [(-1, 4), (0, 3), (1, 2), (1, 4), (3, 4)]
+    events = [(0, 3, True), (1, 2, True), (1, 4, True), (3, 4, True)]
+    assert deliveries == [(-1, 4, False), *events, (4, 4, False)]
 
 
 @with_watch_port
@@ -197,12 +201,38 @@ async def test_progress_notify_reaches_only_started_idle_watches(port: WatchFixt
 
 
 @with_watch_port
-async def test_progress_waits_while_all_start_revisions_are_in_future(port: WatchFixture) -> None:
+async def test_progress_request_is_dropped_while_a_watch_starts_in_future(
+    port: WatchFixture,
+) -> None:
+    """Go's client would resume that watch after the reported revision."""
     stream = port.stream()
+    await stream.create(b"k")
     await stream.create(b"k", start_revision=4)
-    stream.send(progress_request={})
-    await stream.create(b"k", start_revision=5)  # Proves that the request has been read.
+    for _ in range(2):
+        stream.send(progress_request={})
+        assert (await stream.create(b"k"))["created"]  # Proves that the request has been read.
+        await port.kv.put("other", "v")
+    assert await stream.read_until_progress() == [{"revision": 3, "watch_id": -1}]
+    assert (await stream.create(b"k"))["created"]
+
+
+@with_watch_port
+async def test_pending_progress_request_waits_for_a_newer_watch_to_start(
+    port: WatchFixture,
+) -> None:
+    stream = port.stream("app")
+    await stream.create(b"k")
+    while not await port.count_polls():
+        pass
+    feed_client = port.node.kv
+    port.cluster.disconnect(feed_client)
+    port.node.kv = port.kv
     await port.kv.put("other", "v")
+    stream.send(progress_request={})
+    assert (await stream.create(b"k", start_revision=4))["created"]
+    port.cluster.reconnect(feed_client)
+    await async_wait_until(lambda: port.feed.position.revision == 2, "the feed catches up")
+    assert await stream.read_nowait() is None
     await port.kv.put("other", "v")
     assert await stream.read() == {"revision": 3, "watch_id": -1}
 

@@ -115,8 +115,11 @@ class Reader:
         self.stream.send(create_request=request)
 
     def request_progress(self) -> None:
-        self.pending_progress.append(self.store.revision)
-        self.stream.send(progress_request={})
+        """Request progress, unless the port might drop the request because of a future watch."""
+        watches = [*self.watches.values(), *(watch for watch, _revision in self.pending_creates)]
+        if all(watch.request["start_revision"] <= self.store.revision + 1 for watch in watches):
+            self.pending_progress.append(self.store.revision)
+            self.stream.send(progress_request={})
 
     def check(self, message: MessageDict) -> None:
         store = self.store
@@ -140,7 +143,7 @@ class Reader:
         elif number == -1:
             assert revision >= self.pending_progress.popleft()
             for watch in self.watches.values():
-                assert revision >= watch.after or watch.after == watch.request["start_revision"] - 1
+                assert revision >= watch.after
                 self._advance(watch, revision, [])
         else:
             assert revision >= self.watches[number].after
