@@ -115,6 +115,20 @@ def permission_denied() -> EtcdError:
     return EtcdError(PERMISSION_DENIED, "etcdserver: permission denied")
 
 
+def invalid_token() -> EtcdError:
+    """Return etcd's `ErrGRPCInvalidAuthToken`."""
+    return EtcdError(UNAUTHENTICATED, "etcdserver: invalid auth token")
+
+
+def compacted_during_read() -> EtcdError:
+    """Return the error for a read of the latest revision that a compaction has overtaken.
+
+    That cannot happen in etcd, so its clients would not repeat the read after etcd's own error.
+    """
+    text = "a concurrent compaction interrupted the read; try again"
+    return EtcdError(UNAVAILABLE, f"etcdserver: dkv: {text}")
+
+
 def invalid_argument(message: str) -> EtcdError:
     """Return an INVALID_ARGUMENT error with etcd's message prefix."""
     return EtcdError(INVALID_ARGUMENT, f"etcdserver: {message}")

@@ -14,7 +14,12 @@ from dkv._limits import MAX_IMPLICIT_KEY_BYTES, MAX_TXN_KEYS, take_within_size
 from dkv._protocol import ops
 from dkv._protocol.results import CompactResult, ListResult, item_from_get
 from dkv_services.etcd.call import EtcdCall
-from dkv_services.etcd.errors import OUT_OF_RANGE, EtcdError, invalid_argument
+from dkv_services.etcd.errors import (
+    OUT_OF_RANGE,
+    EtcdError,
+    compacted_during_read,
+    invalid_argument,
+)
 from dkv_services.etcd.handlers.compare_and_swap import try_compare_and_swap
 from dkv_services.etcd.handlers.range_tree import KeyRange
 from dkv_services.etcd.handlers.ranges import (
@@ -57,7 +62,7 @@ async def range_(call: EtcdCall, request: pb.RangeRequest) -> pb.RangeResponse:
             response.count = 1
         return response
     reader = RangeReader(request, call.node.max_key_bytes)
-    for _ in range(_MAX_RANGE_ATTEMPTS - 1):
+    for _ in range(_MAX_RANGE_ATTEMPTS):
         try:
             return await reader.read(call)
         except Compacted:
@@ -66,7 +71,7 @@ async def range_(call: EtcdCall, request: pb.RangeRequest) -> pb.RangeResponse:
             # The store was compacted between two pages. Start over at the latest revision.
             # `account` tracks the memory that this call holds, so release the discarded pages.
             call.account.end_response()
-    return await reader.read(call)
+    raise compacted_during_read()
 
 
 def range_stream(

@@ -11,7 +11,7 @@ revision before the transaction.
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from dkv._errors import Code, Rejected, RequestError
+from dkv._errors import Code, Compacted, Rejected, RequestError
 from dkv._limits import (
     INT_MAX,
     MAX_IMPLICIT_KEY_BYTES,
@@ -32,6 +32,7 @@ from dkv_services.etcd.errors import (
     UNAVAILABLE,
     EtcdError,
     ResponseTooLargeError,
+    compacted_during_read,
     invalid_argument,
 )
 from dkv_services.etcd.handlers.range_tree import KeyRange
@@ -123,6 +124,10 @@ async def commit_txn(call: EtcdCall, request: pb.TxnRequest) -> TxnResult:
             reply = await call.read(
                 ops.ReadTxn(pack_txn(body), serializable=_is_serializable(request))
             )
+    except Compacted as error:
+        if _names_revision(request):
+            raise
+        raise compacted_during_read() from error
     except Rejected as error:
         if error.code == Code.TXN_TOO_LARGE:
             raise TxnTooLargeError from error
@@ -153,6 +158,14 @@ def _returns_many_keys(request: pb.TxnRequest) -> bool:
         if op.HasField("request_txn") and _returns_many_keys(op.request_txn):
             return True
     return False
+
+
+def _names_revision(request: pb.TxnRequest) -> bool:
+    """Return whether any range asks for a specific revision."""
+    return any(
+        op.request_range.revision > 0 or _names_revision(op.request_txn)
+        for op in (*request.success, *request.failure)
+    )
 
 
 def _is_serializable(request: pb.TxnRequest) -> bool:
@@ -250,9 +263,7 @@ class _ResponseBuilder:
                 await self._fill_put(op.request_put, response_op.response_put)
             elif op.HasField("request_range"):
                 page = ListResult.from_wire(next(results))
-                reader = RangeReader(op.request_range, self._max_key_bytes)
-                response_op.response_range.header.revision = self._revision
-                await reader.fill_response(self._call, page, response_op.response_range)
+                await self._fill_range(op.request_range, page, response_op.response_range)
             elif op.HasField("request_delete_range"):
                 await self._fill_delete(
                     op.request_delete_range, results, response_op.response_delete_range
@@ -260,6 +271,18 @@ class _ResponseBuilder:
             else:
                 nested_result = BranchResult.from_wire(next(results))
                 await self.fill_txn(op.request_txn, nested_result, response_op.response_txn)
+
+    async def _fill_range(
+        self, request: pb.RangeRequest, first_page: ListResult, response: pb.RangeResponse
+    ) -> None:
+        response.header.revision = self._revision
+        reader = RangeReader(request, self._max_key_bytes)
+        try:
+            await reader.fill_response(self._call, first_page, response)
+        except Compacted as error:
+            if request.revision > 0:
+                raise
+            raise compacted_during_read() from error
 
     async def _fill_put(self, request: pb.PutRequest, response: pb.PutResponse) -> None:
         self._revision = self._new_revision

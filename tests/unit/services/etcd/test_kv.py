@@ -15,7 +15,7 @@ from dkv._ids import Address
 from dkv._limits import KIB, MAX_LIST_BYTES, MAX_LIST_LIMIT, MAX_TXN_KEYS, MIB
 from dkv._protocol.ops import Hash, Operation
 from dkv._protocol.txn import TxnBody
-from dkv.client import Code, Do, Uncertain
+from dkv.client import Code, Compacted, Do, Uncertain
 from dkv.client._results import Response
 from dkv.testing import MemoryCluster
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
@@ -35,6 +35,10 @@ DESCEND = pb.RangeRequest.DESCEND
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
 TIMED_OUT = UNAVAILABLE, "etcdserver: request timed out"
 COMPACTED = OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"
+INTERRUPTED = (
+    UNAVAILABLE,
+    "etcdserver: dkv: a concurrent compaction interrupted the read; try again",
+)
 
 
 class RecordingCall(EtcdCall):
@@ -222,6 +226,28 @@ def test_latest_range_restarts_after_compaction(port: KvFixture) -> None:
     response = port.invoke(kv.range_, **ALL_KEYS)
     assert (get_keys(response), response.kvs[-1].value) == (keys, b"new")
     assert port.error(kv.range_, **ALL_KEYS, revision=response.header.revision) == COMPACTED
+
+
+def test_only_a_read_that_names_a_revision_fails_as_compacted(port: KvFixture) -> None:
+    port.fill(4, b"x" * 600 * KIB)
+    revision = port.admin.put(b"other", b"").mod_revision
+    port.call.after_request = lambda: port.admin.compact(
+        revision=port.admin.put(b"other", b"").mod_revision
+    )
+    read = get(**ALL_KEYS)
+    assert port.error(kv.txn, success=[get(**ALL_KEYS, revision=revision)]) == COMPACTED
+    assert port.error(kv.range_, **ALL_KEYS) == INTERRUPTED
+    assert port.error(kv.txn, success=[{"request_txn": {"success": [read]}}]) == INTERRUPTED
+    assert port.error(kv.txn, success=[read], failure=[put(b"k")]) == INTERRUPTED
+    assert port.error(kv.txn, success=[read], failure=[get(b"k", revision=1)]) == INTERRUPTED
+    assert port.error(kv.txn, success=[put(b"k"), read]) == TIMED_OUT
+
+
+def test_compaction_can_also_interrupt_the_first_page_of_a_transaction(port: KvFixture) -> None:
+    old_read = {"request_txn": {"success": [get(b"k", revision=1)]}}
+    with patch.object(port.call.kv, "execute", side_effect=Compacted(Code.COMPACTED, "gone")):
+        assert port.error(kv.txn, success=[get(**ALL_KEYS)]) == INTERRUPTED
+        assert port.error(kv.txn, success=[get(**ALL_KEYS), old_read]) == COMPACTED
 
 
 def test_bounds_may_be_longer_than_any_key(port: KvFixture) -> None:
