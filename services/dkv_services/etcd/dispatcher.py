@@ -67,7 +67,9 @@ _RANGE_METHOD = "KV.Range"
 _KEEP_ALIVE_METHOD = "Lease.LeaseKeepAlive"
 _MESSAGES_PER_STEP = 32  # A stream yields to other tasks after this many messages.
 _TIMED_OUT = "etcdserver: request timed out"  # Clients know that the write may have been applied.
+# Go's client and jetcd give up a stream after etcd's exact "no leader", but not after these.
 _STARTING = "etcdserver: no leader yet; try again"
+_CUT_OFF = "etcdserver: no leader; restart the watch"
 
 _TIMEOUT = re.compile(r"([0-9]{1,18})([HMSmun])")
 _UNITS_S = {"H": 3_600, "M": 60, "S": 1, "m": 1e-3, "u": 1e-6, "n": 1e-9}
@@ -122,7 +124,7 @@ def is_browser_request(headers: Mapping[str, str]) -> bool:
     return "origin" in headers or "sec-fetch-site" in headers
 
 
-def parse_metadata(memory: CallMemory, method: Method, headers: Mapping[str, str]) -> CallMetadata:
+def parse_metadata(memory: CallMemory, headers: Mapping[str, str]) -> CallMetadata:
     """Parse the headers of a gRPC or JSON call.
 
     Raises:
@@ -140,8 +142,6 @@ def parse_metadata(memory: CallMemory, method: Method, headers: Mapping[str, str
         amount, unit = match.groups()
         timeout = int(amount) * _UNITS_S[unit]
     needs_leader = (headers.get("hasleader") or headers.get("grpc-metadata-hasleader")) == "true"
-    if method.name in _EVENT_STREAMS:  # See `Dispatcher.abort_calls_without_leader`.
-        needs_leader |= "grpc-go" not in headers.get("user-agent", "")
     token = (
         headers.get("token")
         or headers.get("authorization")
@@ -203,6 +203,12 @@ def _deadline_error(method: Method) -> EtcdError:
         return EtcdError(DEADLINE_EXCEEDED, "context deadline exceeded")
     # If Go's client gets DEADLINE_EXCEEDED before its own timer fires, it repeats even a write.
     return EtcdError(UNAVAILABLE, _TIMED_OUT)
+
+
+def _ends_at_shutdown(method: Method) -> bool:
+    """Return whether a stopping port aborts a call at once, instead of giving it time to finish."""
+    # A `RangeStream` is as short as a `Range`, and Go's client does not repeat it.
+    return method.streams_responses and method.name != "KV.RangeStream"
 
 
 class Dispatcher:
@@ -267,8 +273,11 @@ class Dispatcher:
         else:
             _log_internal_error(running.method, error)
             status = EtcdError(INTERNAL, "etcdserver: dkv: internal error; see the node's log")
-        if self._is_stream_to_retry(running.method) and status.message == no_leader().message:
-            return UNAVAILABLE, _STARTING
+        if status.message == no_leader().message:
+            if self._is_stream_to_retry(running.method):
+                return UNAVAILABLE, _STARTING
+            if running.method.name in _EVENT_STREAMS and not running.needs_leader:
+                return UNAVAILABLE, _CUT_OFF
         if running.method.streams_responses and status.message == too_many_requests().message:
             return UNAVAILABLE, status.message  # Clients reopen a stream after this code.
         return status.code, status.message
@@ -312,7 +321,7 @@ class Dispatcher:
     def _check_available(self, method: Method, metadata: CallMetadata) -> None:
         if method.name not in HANDLERS:
             raise unsupported_method_error(method.name)
-        if self.is_stopping and method.streams_responses:
+        if self.is_stopping and _ends_at_shutdown(method):
             raise server_stopped()
         # Do not reject a stream here if the client will retry it. Some clients reopen a stream
         # without any backoff, so an immediate error would cause a busy loop. The stream's handler
@@ -402,21 +411,14 @@ class Dispatcher:
         """Abort reads and streams whenever the node is cut off. Runs until cancelled.
 
         A watch is aborted even if its client does not require a leader, because on a partitioned
-        node it would silently stop receiving events.
-
-        Most clients get etcd's "no leader" error, because `parse_metadata` sets `needs_leader` for
-        their watches. The Go client, however, closes a watch for good after that exact message.
-        Unless it has asked to require a leader, it gets a different message and resumes the watch.
+        node it would silently stop receiving events. `_status_of` then gives it an error after
+        which the client resumes the watch.
         """
         while True:
             await self.node.wait_until_cut_off()
             for running in self._running:
-                if running.needs_leader:
+                if running.needs_leader or running.method.name in _EVENT_STREAMS:
                     running.abort(no_leader())
-                elif running.method.name in _EVENT_STREAMS:
-                    running.abort(
-                        EtcdError(UNAVAILABLE, "etcdserver: no leader; restart the watch")
-                    )
             await asyncio.sleep(_LEADER_CHECK_INTERVAL_S)
 
     async def unassign_invalid_callers(self, connections: EtcdConnections) -> None:
@@ -444,10 +446,10 @@ class Dispatcher:
         return bool(self._running)
 
     def end_streams(self) -> None:
-        """Abort all streams, and reject new ones, because the port is shutting down."""
+        """Abort the streams that cannot finish, and reject new ones, because the port stops."""
         self.is_stopping = True
         for running in self._running:
-            if running.method.streams_responses:
+            if _ends_at_shutdown(running.method):
                 running.abort(server_stopped())
 
     async def abort_all(self) -> None:

@@ -1,13 +1,22 @@
 """A raw client of the etcd port's real transports, over a simulated socket."""
 
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import patch
 
 from hpack import Decoder
 
+from dkv_services.etcd.dispatcher import Dispatcher
 from dkv_services.etcd.transport.connection import EtcdConnections
+from dkv_services.etcd.transport.port import PortServer
 from tests.support.etcd import raw
+from tests.support.etcd.handlers import PortFixture
 from tests.support.etcd.paced_clients import FakeSocket
-from tests.support.etcd.secured_port import certificate_for
+from tests.support.etcd.passwords import cheap_hash
+from tests.support.etcd.secured_port import certificate_for, secured_port
 from tests.support.waiting import async_wait_until
 
 
@@ -16,6 +25,7 @@ class WiredClient:
 
     Attributes:
         statuses: The gRPC status code of each stream that has ended, or "reset".
+        data: The response body of each stream, as far as it has arrived.
         goaways: The last stream ID of each GOAWAY frame that has arrived.
     """
 
@@ -27,6 +37,7 @@ class WiredClient:
         self.socket = FakeSocket(self.connection)
         self.send = self.socket.client_send
         self.statuses: dict[int, int | str] = {}
+        self.data = defaultdict[int, bytes](bytes)
         self.goaways: list[int] = []
         self._decoder = Decoder()
         self._stream = -1
@@ -58,8 +69,53 @@ class WiredClient:
                 headers = dict(self._decoder.decode(payload, raw=True))
                 if b"grpc-status" in headers:
                     self.statuses[stream] = int(headers[b"grpc-status"])
+            elif kind == raw.DATA:
+                self.data[stream] += payload
             elif kind == raw.RESET:
                 self.statuses.setdefault(stream, "reset")
             elif kind == raw.GOAWAY:
                 self.goaways.append(int.from_bytes(payload[:4]))
         return self
+
+
+class WiredPort:
+    """A secured port with its transports, and a token of each of the users "app" and "web"."""
+
+    def __init__(self, dispatcher: Dispatcher, tokens: dict[str, str]) -> None:
+        self.tokens = tokens
+        self.node = dispatcher.node
+        self.users = dispatcher.budgets.memory
+        self.unauthenticated = dispatcher.budgets.unauthenticated.memory
+        self.connections = PortServer([], None, dispatcher).connections
+
+    async def connect(self, user: str = "", common_name: str = "") -> WiredClient:
+        """Return a connection on which a user has made a call, with a token or a certificate."""
+        client = WiredClient(self.connections, common_name)
+        assert await client.status(client.call("KV.Range", self.tokens.get(user), key=b"k")) == 0
+        return client
+
+    async def settle(self) -> None:
+        for _ in range(10):
+            await self.node.kv.status()
+
+
+@asynccontextmanager
+async def wired_port(port: PortFixture) -> AsyncIterator[WiredPort]:
+    async with secured_port(port) as etcd:
+        tokens = {}
+        for name in ("app", "web"):
+            await port.kv.access.user_add(name, cheap_hash("sesame"))
+            await port.kv.access.grant(name, write="")
+            tokens[name] = (await etcd("", "Auth.Authenticate", name=name, password="sesame")).token
+        dispatcher = etcd.node.singleton(Dispatcher)
+        wired = WiredPort(dispatcher, tokens)
+        with patch.multiple("dkv_services.etcd.dispatcher", _ABORT_S=0, _EXPIRY_CHECK_INTERVAL_S=0):
+            task = asyncio.create_task(dispatcher.unassign_invalid_callers(wired.connections))
+            try:
+                yield wired
+            finally:
+                task.cancel()
+                for connection in list(wired.connections.all):
+                    connection.abort()
+                await wired.settle()
+        assert wired.users.used_bytes == wired.unauthenticated.used_bytes == 0

@@ -30,9 +30,10 @@ from dkv_services.etcd.auth.user_clients import UserClients
 from dkv_services.etcd.errors import (
     FAILED_PRECONDITION,
     INVALID_ARGUMENT,
-    UNAUTHENTICATED,
     UNAVAILABLE,
     EtcdError,
+    invalid_token,
+    no_leader,
     permission_denied,
 )
 from dkv_services.etcd.limits import ETCD_MAX_CONNECTIONS
@@ -258,7 +259,7 @@ class Authenticator:
         # only after UNAVAILABLE, and always log in first.
         if method in _STREAMS:
             raise EtcdError(UNAVAILABLE, _LOG_IN_AGAIN)
-        raise _invalid_token() if token else _no_user()
+        raise invalid_token() if token else _no_user()
 
     def update(self, caller: EtcdCaller, method: str) -> EtcdCaller:
         """Like `reauthenticate`, but for a call that has kept its token in use.
@@ -318,15 +319,18 @@ class Authenticator:
                 return _NOBODY
             raise _no_user()
         if self.allows_anonymous:
-            await self.refresh()  # `auth enable` may be newer than the port's copy.
+            is_current = await self.refresh()  # `auth enable` may be newer than the port's copy.
         else:
-            await self._refresh_from_leader()  # So may the user or password.
+            is_current = await self._refresh_from_leader()  # So may the user or password.
         if credential := self._verify_credential(token, certificate):
             return credential
         if self.allows_anonymous:
             return _ANONYMOUS
+        if not is_current and method == "Watch.Watch":
+            # The credential may be valid on other nodes, and a rejection ends a watch for good.
+            raise no_leader()
         if token and not self._shared_user():
-            raise _invalid_token()
+            raise invalid_token()
         assert certificate is not None
         return self._identify_without_user(method, certificate)
 
@@ -526,7 +530,3 @@ def _is_same_token(known: str, given: str) -> bool:
 
 def _no_user() -> EtcdError:
     return EtcdError(INVALID_ARGUMENT, "etcdserver: user name is empty")
-
-
-def _invalid_token() -> EtcdError:
-    return EtcdError(UNAUTHENTICATED, "etcdserver: invalid auth token")

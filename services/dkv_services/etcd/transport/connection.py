@@ -256,6 +256,11 @@ class EtcdConnection(asyncio.BufferedProtocol, asyncio.Transport):
         return self._tls is not None and self._handshake_timer is not None
 
     @property
+    def has_input(self) -> bool:
+        """Whether any input has not been parsed yet, even if parsing is suspended."""
+        return self._has_input
+
+    @property
     def has_backlog(self) -> bool:
         """Whether input waits for its turn to be parsed."""
         return self._can_parse()

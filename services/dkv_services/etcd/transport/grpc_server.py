@@ -1,5 +1,7 @@
 """Serves a gRPC call on an HTTP/2 stream, as specified in gRPC's PROTOCOL-HTTP2.md."""
 
+import asyncio
+from contextlib import closing, suppress
 from urllib.parse import quote
 
 from google.protobuf.message import Message
@@ -8,11 +10,14 @@ from dkv_services.etcd.budgets import ResourceAccount
 from dkv_services.etcd.dispatcher import Dispatcher, parse_metadata
 from dkv_services.etcd.errors import (
     INVALID_ARGUMENT,
+    UNAVAILABLE,
     UNIMPLEMENTED,
     EtcdError,
+    invalid_token,
     message_too_large,
 )
 from dkv_services.etcd.handlers.registry import unsupported_method_error
+from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import METHODS, Method
 from dkv_services.etcd.transport.http2 import Headers, Stream
 from dkv_services.etcd.transport.protobuf_codec import decode_request, write_protobuf
@@ -24,6 +29,9 @@ _RESPONSE_HEADERS: Headers = ((b":status", b"200"), (b"content-type", b"applicat
 _OK_TRAILERS: Headers = ((b"grpc-status", b"0"),)
 _PREFIX_BYTES = 5  # Each gRPC message starts with a compression flag and a 4-byte length.
 _UNESCAPED = bytes(range(0x20, 0x7F)).replace(b"%", b"")  # In the grpc-message header.
+_WATCH = METHODS["Watch.Watch"]
+_REJECTED_WATCH_S = 5.0  # How long a client with an invalid token may keep its stream open.
+_REACTION_CHECK_S = 0.2  # Well within the 0.5 s after which jetcd opens its next stream.
 
 
 def is_grpc(stream: Stream) -> bool:
@@ -37,22 +45,80 @@ async def serve_grpc(dispatcher: Dispatcher, stream: Stream) -> None:
     response_headers = _RESPONSE_HEADERS
     trailers = _OK_TRAILERS
     method = None
+    is_java = "grpc-java" in stream.headers.get("user-agent", "")
     try:
         if stream.headers.get("content-type") not in _CONTENT_TYPES:
             response_headers = ((b":status", b"415"),)
             raise EtcdError(UNIMPLEMENTED, "dkv: unsupported content type; use application/grpc")
         method = _find_method(stream.headers.get(":path", ""))
-        metadata = parse_metadata(stream.memory, method, stream.headers)
+        metadata = parse_metadata(stream.memory, stream.headers)
         stream.headers.clear()
         await dispatcher.serve(method, metadata, _GrpcExchange(stream, method))
     except EtcdError as error:
-        text = quote(error.message, safe=_UNESCAPED).encode()
-        trailers = ((b"grpc-status", b"%d" % error.code), (b"grpc-message", text))
+        if is_java and method is _WATCH and error.message == invalid_token().message:
+            await _cancel_watch(stream, error.message)
+            return
+        trailers = _error_trailers(error.code, error.message)
     if not stream.is_finished:
         stream.request.close()
         if method and not (method.streams_requests or stream.has_sent_headers):
             await stream.discard_request()
         await stream.finish(trailers if stream.has_sent_headers else response_headers + trailers)
+
+
+async def _cancel_watch(stream: Stream, message: str) -> None:
+    """Reject a Java client's token as etcd does, by cancelling the stream's first watch.
+
+    After that response, jetcd and IBM's etcd-java log in and open a new stream. jetcd would give up
+    its watch after the status UNAUTHENTICATED, and Node.js's client after this response.
+
+    etcd then leaves the stream open, which a stranger must not be able to use. So it ends as soon
+    as the client has reacted. If it ended earlier, etcd-java would not log in. If it ended over
+    half a second later, or with another status, jetcd would duplicate or close its watch.
+
+    Both clients begin with a create request, so the requests are discarded instead of decoded.
+    """
+    stream.memory.unassign()
+    account = ResourceAccount(stream.connection.account.budget, lambda _reason: stream.cancel())
+    account.move_to_pool(stream.memory.pool)
+    exchange = _GrpcExchange(stream, _WATCH)
+    response = pb.WatchResponse(
+        header=pb.ResponseHeader(),
+        watch_id=-1,
+        created=True,
+        canceled=True,
+        cancel_reason=f"rpc error: code = Unauthenticated desc = {message}",
+    )
+    is_sending = False
+    with closing(account), suppress(TimeoutError, EtcdError):
+        async with asyncio.timeout(_REJECTED_WATCH_S):
+            if await stream.wait_for(1):
+                stream.request.close()
+                is_sending = True
+                await exchange.send(await exchange.encode(response, account))
+                is_sending = False
+                await _wait_for_reaction(stream)
+    if not is_sending:  # A status cannot follow half a message. The stream is reset instead.
+        trailers = _error_trailers(UNAVAILABLE, f"{message}; authenticate again")
+        await stream.finish(trailers if stream.has_sent_headers else _RESPONSE_HEADERS + trailers)
+
+
+async def _wait_for_reaction(stream: Stream) -> None:
+    """Wait until the client has half-closed the stream, or may have done so unnoticed.
+
+    An unauthenticated connection is not parsed while one of its logins or tokens is being checked.
+    """
+    while not stream.at_eof:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_REACTION_CHECK_S):
+                await stream.wait_for_eof()
+        if stream.connection.has_input:
+            return
+
+
+def _error_trailers(code: int, message: str) -> Headers:
+    text = quote(message, safe=_UNESCAPED).encode()
+    return (b"grpc-status", b"%d" % code), (b"grpc-message", text)
 
 
 def _find_method(path: str) -> Method:

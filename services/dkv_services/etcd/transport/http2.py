@@ -282,6 +282,11 @@ class Stream:
             request.check()
         return request.size >= size
 
+    async def wait_for_eof(self) -> None:
+        """Wait until the client has ended the body."""
+        while not self.at_eof:
+            await self._next_data()
+
     async def discard_request(self) -> None:
         """Discard the rest of the body. Return when it has ended, or the connection falls silent.
 
@@ -293,8 +298,7 @@ class Stream:
             frame_count = self._server.data_frame_count
             with suppress(TimeoutError):
                 async with asyncio.timeout(_UNUSED_BODY_TIMEOUT_S):
-                    while not self.at_eof:
-                        await self._next_data()
+                    await self.wait_for_eof()
             if frame_count == self._server.data_frame_count and not self.connection.has_backlog:
                 return
 

@@ -103,7 +103,7 @@ class JsonGateway:
         exchange = _Http1Exchange(method, memory, request, body, buffer)
         metadata = None
         try:
-            metadata = parse_metadata(memory, method, request.headers)
+            metadata = parse_metadata(memory, request.headers)
             if self._dispatcher.is_stopping:  # HTTP/1.1 has `Connection: close` for a GOAWAY.
                 exchange.response.force_close()
             await self._dispatcher.serve(method, metadata, exchange)

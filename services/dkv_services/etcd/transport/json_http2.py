@@ -58,7 +58,7 @@ async def _serve_call(dispatcher: Dispatcher, stream: Stream, method: Method) ->
     exchange = _Http2Exchange(method, stream)
     metadata = None
     try:
-        metadata = parse_metadata(stream.memory, method, stream.headers)
+        metadata = parse_metadata(stream.memory, stream.headers)
         stream.headers.clear()
         await dispatcher.serve(method, metadata, exchange)
         await stream.finish(() if stream.has_sent_headers else _headers(200, _JSON))

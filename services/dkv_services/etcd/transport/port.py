@@ -89,7 +89,7 @@ class PortServer:
                         await asyncio.sleep(delay_s)
 
     async def shut_down(self, timeout_s: float) -> None:
-        """End all streams, give unary calls `timeout_s` to finish, and close all connections.
+        """End lasting streams, give other calls `timeout_s` to finish, and close all connections.
 
         gRPC clients do not repeat a write that has failed, but they do resend one that the server
         has not accepted. So HTTP/2 connections get the two GOAWAY frames of RFC 9113 §6.8. Most

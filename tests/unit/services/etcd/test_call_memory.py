@@ -2,8 +2,6 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from unittest.mock import patch
 
 import pytest
@@ -15,12 +13,10 @@ from dkv_services.etcd.dispatcher import Dispatcher
 from dkv_services.etcd.limits import ETCD_TOKEN_IDLE_S, ETCD_TOKEN_TTL_S
 from dkv_services.etcd.memory import MemoryAccount
 from dkv_services.etcd.transport.connection import CALL_BYTES
-from dkv_services.etcd.transport.port import PortServer
 from tests.support.etcd import raw
 from tests.support.etcd.handlers import PortFixture, with_port
-from tests.support.etcd.passwords import cheap_hash
 from tests.support.etcd.secured_port import secured_port
-from tests.support.etcd.wired_clients import WiredClient
+from tests.support.etcd.wired_clients import WiredClient, WiredPort, wired_port
 from tests.support.waiting import async_wait_until
 
 _JSON = {"content-type": "application/json"}
@@ -33,49 +29,6 @@ _UNPROVED_CALLS = {
     "unknown path": raw.header_block("KV.Put", **_JSON, **{":path": "/unknown"}),
     "wrong verb": raw.header_block("KV.Put", **_JSON, **{":path": "/v3/kv/put", ":method": "PUT"}),
 }
-
-
-class Port:
-    """A secured port with its transports, and a token of each of the users "app" and "web"."""
-
-    def __init__(self, dispatcher: Dispatcher, tokens: dict[str, str]) -> None:
-        self.tokens = tokens
-        self.node = dispatcher.node
-        self.users = dispatcher.budgets.memory
-        self.unauthenticated = dispatcher.budgets.unauthenticated.memory
-        self.connections = PortServer([], None, dispatcher).connections
-
-    async def connect(self, user: str = "", common_name: str = "") -> WiredClient:
-        """Return a connection on which a user has made a call, with a token or a certificate."""
-        client = WiredClient(self.connections, common_name)
-        assert await client.status(client.call("KV.Range", self.tokens.get(user), key=b"k")) == 0
-        return client
-
-    async def settle(self) -> None:
-        for _ in range(10):
-            await self.node.kv.status()
-
-
-@asynccontextmanager
-async def wired_port(port: PortFixture) -> AsyncIterator[Port]:
-    async with secured_port(port) as etcd:
-        tokens = {}
-        for name in ("app", "web"):
-            await port.kv.access.user_add(name, cheap_hash("sesame"))
-            await port.kv.access.grant(name, write="")
-            tokens[name] = (await etcd("", "Auth.Authenticate", name=name, password="sesame")).token
-        dispatcher = etcd.node.singleton(Dispatcher)
-        wired = Port(dispatcher, tokens)
-        with patch.multiple("dkv_services.etcd.dispatcher", _ABORT_S=0, _EXPIRY_CHECK_INTERVAL_S=0):
-            task = asyncio.create_task(dispatcher.unassign_invalid_callers(wired.connections))
-            try:
-                yield wired
-            finally:
-                task.cancel()
-                for connection in list(wired.connections.all):
-                    connection.abort()
-                await wired.settle()
-        assert wired.users.used_bytes == wired.unauthenticated.used_bytes == 0
 
 
 @pytest.mark.parametrize("kind", _UNPROVED_CALLS)
@@ -165,7 +118,7 @@ async def test_call_on_an_open_port_waits_for_its_token_in_the_users_memory(
     port: PortFixture,
 ) -> None:
     async with secured_port(port, is_open=True) as secured:
-        etcd = Port(secured.node.singleton(Dispatcher), {})
+        etcd = WiredPort(secured.node.singleton(Dispatcher), {})
         client = await etcd.connect()
         is_checked = asyncio.Event()
         with patch.object(secured.node.singleton(Authenticator), "refresh", is_checked.wait):

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 from unittest.mock import Mock, patch
@@ -13,8 +14,8 @@ from msgspec.structs import replace
 from dkv._ids import Address
 from dkv.client import ClusterInfo
 from dkv_services.etcd import node_view
-from dkv_services.etcd.dispatcher import Dispatcher
-from dkv_services.etcd.errors import UNAVAILABLE
+from dkv_services.etcd.dispatcher import Dispatcher, parse_metadata
+from dkv_services.etcd.errors import UNAUTHENTICATED, UNAVAILABLE
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.settings import PortSettings
 from tests.support.etcd.handlers import PortFixture, expect_error, with_port
@@ -193,3 +194,49 @@ async def test_credentials_are_not_rejected_for_being_newer_than_a_short_outage(
             await port.kv.access.user_add("web", cheap_hash("sesame"))
         assert not (await watch.response()).canceled
         assert (await login.response()).token
+
+
+@with_port
+async def test_only_streams_that_require_a_leader_get_the_final_error(port: PortFixture) -> None:
+    """Go's client and jetcd give up after etcd's exact message."""
+    await port.kv.access.grant("app", write="")
+    async with secured_port(port) as etcd:
+
+        def start_streams(needs_leader: bool) -> list[OpenCall]:
+            start = partial(etcd.start, "app", needs_leader=needs_leader)
+            return [
+                start("Watch.Watch").request_with(create_request={"key": b"w"}),
+                start("Election.Observe").request_with(name=b"election"),
+            ]
+
+        streams = {needs_leader: start_streams(needs_leader) for needs_leader in (False, True)}
+        for watch, _observe in streams.values():
+            assert (await watch.response()).created
+        async with outage(etcd.node):
+            with patch.object(node_view, "CUT_OFF_S", 0):
+                await etcd.node.wait_until_cut_off()
+                for needs_leader, opened_earlier in streams.items():
+                    for stream in opened_earlier + start_streams(needs_leader):
+                        code, message = await expect_error(stream.response())
+                        assert code == UNAVAILABLE
+                        assert (message == "etcdserver: no leader") == needs_leader
+
+
+@pytest.mark.parametrize("user_agent", ["grpc-go/1.83.2", "grpc-java-netty/1.77.0", "curl/8"])
+def test_only_a_header_requires_a_leader(user_agent: str) -> None:
+    headers = {"user-agent": user_agent}
+    assert not parse_metadata(Mock(), headers).needs_leader
+    assert parse_metadata(Mock(), headers | {"hasleader": "true"}).needs_leader
+
+
+@with_port
+async def test_node_that_is_cut_off_does_not_reject_a_watch_for_its_credential(
+    port: PortFixture,
+) -> None:
+    """The other nodes may know the token or user, so the client must not give up."""
+    async with secured_port(port) as etcd, outage(etcd.node):
+        with patch.object(node_view, "CUT_OFF_S", 0):
+            for common_name, token in ("", "newer"), ("newer", ""):
+                error = await expect_error(etcd(common_name, "Watch.Watch", token))
+                assert error == (UNAVAILABLE, "etcdserver: no leader; restart the watch")
+            assert (await expect_error(etcd("", "KV.Range", "newer"))).code == UNAUTHENTICATED

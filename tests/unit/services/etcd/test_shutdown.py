@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from unittest.mock import patch
 
 from dkv._ids import Address
 from dkv_services.etcd.dispatcher import Dispatcher
@@ -96,6 +97,22 @@ async def test_streams_end_at_once_and_long_calls_at_the_timeout(
     assert client.read().statuses == {stream: UNAVAILABLE, new_stream: UNAVAILABLE}
     await shutdown
     assert client.read().statuses[long_call] == UNAVAILABLE
+
+
+@in_virtual_time
+async def test_range_stream_gets_as_much_time_as_a_range(server: PortServer, kv: FakeNode) -> None:
+    client = WiredClient(server.connections, preface=raw.PREFACE + raw.ZERO_STREAM_WINDOW)
+    stalled = WiredClient(server.connections, preface=raw.PREFACE + raw.ZERO_STREAM_WINDOW)
+    two_pages = {"key": b"2", "range_end": b"z"}
+    with patch("tests.support.etcd.paced_clients.PAGE_BYTES", 1):
+        running = client.call("KV.RangeStream", **two_pages)
+        stalled.call("KV.RangeStream", **two_pages)
+        shutdown = await begin_shutdown(server)
+        late = client.call("KV.RangeStream", **two_pages)
+        client.send(raw.OPEN_WINDOWS)
+        assert (await client.status(running), await client.status(late)) == (OK, OK)
+    await shutdown
+    assert asyncio.get_running_loop().time() < 1.1
 
 
 @in_virtual_time
