@@ -49,6 +49,9 @@ jobs:
               g++ cmake pkg-config libzmq3-dev cppzmq-dev libmsgpack-dev libmsgpack-cxx-dev
               libsodium-dev ruby ruby-ffi-rzmq ruby-msgpack
           - part: etcd
+          - part: etcd-clients
+            apt: default-jdk-headless maven
+            conda: go-nocgo=1.26
           - part: etcd-applications
             apt: postgresql sudo
             conda: kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34

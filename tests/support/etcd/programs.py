@@ -37,9 +37,11 @@ def etcd_version(program: str = "etcd") -> tuple[int, ...]:
 
 
 def require_etcd(*programs: str) -> None:
-    """Skip the test unless these programs are from etcd 3.5, the version that dkv reports."""
+    """Skip the test unless these programs are from etcd 3.5 to 3.7."""
     for program in programs:
         version = etcd_version(program)
-        if version[:2] != (3, 5):
+        if not (3, 5) <= version[:2] <= (3, 7):
             found = ".".join(map(str, version)) or "none"
-            pytest.skip(f"{program} 3.5 is missing (found {found}); see tools/install_etcd.sh")
+            pytest.skip(
+                f"{program} 3.5 to 3.7 is missing (found {found}); see tools/install_etcd.sh"
+            )

@@ -45,14 +45,16 @@ _PASSED_VARIABLES = (
     ),
     *("CC", "CXX", "CPATH", "CFLAGS", "CXXFLAGS", "LDFLAGS", "SDKROOT", "CMAKE_*", "PKG_CONFIG_*"),
     *("PYENV_*", "RBENV_*", "ASDF_*", "MISE_*", "RUBYLIB", "XDG_DATA_HOME"),
+    *("GOROOT", "GOPATH", "GOCACHE", "GOMODCACHE", "GOPROXY", "GOSUMDB", "GOTOOLCHAIN"),
+    *("JAVA_HOME", "MAVEN_*"),
 )
 # What the same installers and toolchains keep in the home directory, and in $XDG_CONFIG_HOME.
 _LINKED_HOME_PATHS = (
     *(".pip", ".netrc", ".cache/pip", "Library/Application Support/pip", ".local/lib", ".docker"),
     *(".cargo", ".rustup", ".gem", ".local/share/gem", ".asdf", ".tool-versions"),
-    ".local/share/mise",
+    *(".local/share/mise", "go/pkg", ".cache/go-build"),
 )
-_LINKED_CONFIG_PATHS = ("pip", "uv", "mise")
+_LINKED_CONFIG_PATHS = ("pip", "uv", "mise", "go")
 # The tests' own network namespaces use addresses in 10.0.0.0/8.
 _UNPROXIED_HOSTS = "localhost,127.0.0.1,::1,127.0.0.0/8,10.0.0.0/8"
 

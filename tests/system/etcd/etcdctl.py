@@ -43,7 +43,7 @@ def run_in_background(command: Sequence[str]) -> Iterator[BackgroundProcess]:
 class Etcdctl:
     """Runs etcdctl commands against one address, with `options` added to each command.
 
-    Skips the test without etcdctl 3.5.
+    Skips the test without etcdctl 3.5 to 3.7.
     """
 
     def __init__(self, address: str, *options: str) -> None:

@@ -16,7 +16,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S
 
 @contextmanager
 def real_etcd(directory: Path, *options: str, second_url: str = "") -> Iterator[str]:
-    """Yield the address of an etcd with an empty store. Skips the test without etcd 3.5.
+    """Yield the address of an etcd with an empty store. Skips the test without etcd 3.5 to 3.7.
 
     `second_url` is an additional client URL to listen on, for example one with TLS.
     """

@@ -44,7 +44,7 @@ def test_grpc_and_json_share_the_port(etcd: GrpcClient, gateway: JsonClient, pre
 
 
 def test_gateway_keeps_connection_alive_across_errors(gateway: JsonClient) -> None:
-    version = {"etcdserver": "3.5.26", "etcdcluster": "3.5.0"}
+    version = {"etcdserver": "3.7.4", "etcdcluster": "3.7.0"}
     assert gateway("/version", {}, "GET") == (200, version)  # Patroni sends this body
     original_socket = gateway.connection.sock
     assert gateway("/health", method="GET") == (200, {"health": "true"})
@@ -230,23 +230,17 @@ def test_streams_fail_without_leader(tmp_path: Path) -> None:
         ]
         streams.append(requires_leader.stream("Lease.LeaseKeepAlive", ID=1))
         lines = stack.enter_context(cluster.etcd.json()).open("/v3/watch", {"create_request": {}})
-        block = raw.header_block("Watch.Watch", **{"user-agent": "grpc-go/1.60"})
-        go_client = stack.enter_context(raw.connect(cluster.etcd.address(), raw.PREFACE))
-        go_client.sendall(raw.call(1, block, b""))
         for stream in (*streams, lines):
             next(stream)
         cluster.kill("n2")
         cluster.kill("n3")
-        for stream in streams:
-            with pytest.raises(EtcdError, match=r"^etcdserver: no leader$"):
+        final, retryable = "etcdserver: no leader", "etcdserver: no leader; restart the watch"
+        for stream, message in zip(streams, (final, retryable, final), strict=True):
+            with pytest.raises(EtcdError, match=f"^{message}$"):
                 next(stream)
-        error = {"grpc_code": 14, "code": 14, "message": "etcdserver: no leader", "http_code": 503}
+        error = {"grpc_code": 14, "code": 14, "message": retryable, "http_code": 503}
         error["http_status"] = "Service Unavailable"
         assert [json.loads(line) for line in lines] == [{"error": error}]
-        assert (
-            next(raw.read_trailers(go_client))["grpc-message"]
-            == "etcdserver: no leader; restart the watch"
-        )
         status, reply = stack.enter_context(cluster.etcd.json())("/health", method="GET")
         assert (status, reply["health"]) == (503, "false")
         plain("KV.Range", key=b"k", serializable=True)

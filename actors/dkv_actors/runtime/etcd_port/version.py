@@ -4,7 +4,8 @@ import re
 
 from dkv._errors import Misconfigured
 
-DEFAULT_VERSION = "3.5.26"  # kubeadm 1.34 requires at least 3.5.24.
+# With `RejectOldCluster`, Go's client accepts no server that is two minor versions behind it.
+DEFAULT_VERSION = "3.7.4"
 
 
 def check_version(version: str) -> str:

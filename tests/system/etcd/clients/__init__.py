@@ -1,0 +1,1 @@
+"""Runs the etcd clients for Go and Java through failures of their streams."""
