@@ -20,7 +20,12 @@ from google.protobuf.message import Message
 from dkv._ids import NOBODY
 from dkv._limits import MAX_REQUEST_TTL_MS
 from dkv.client import RequestError
-from dkv_services.etcd.auth.authenticator import LONG_LIVED_METHODS, PUBLIC_METHODS, Authenticator
+from dkv_services.etcd.auth.authenticator import (
+    EVENT_STREAMS,
+    LONG_LIVED_METHODS,
+    PUBLIC_METHODS,
+    Authenticator,
+)
 from dkv_services.etcd.auth.caller import EtcdCaller
 from dkv_services.etcd.auth.caller_client import CallerClient
 from dkv_services.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, ResourceAccount
@@ -60,11 +65,13 @@ T = TypeVar("T")
 _LEADER_CHECK_INTERVAL_S = 0.5
 _EXPIRY_CHECK_INTERVAL_S = 10
 _ABORT_S = 1  # Time for the calls that a change of the access rules aborts to send their errors.
-_EVENT_STREAMS = ("Watch.Watch", "Election.Observe")
 # A read has no effect, so it can safely be aborted with "no leader". The same error would be
 # misleading for a write in flight, which may still be applied.
 _RANGE_METHOD = "KV.Range"
 _KEEP_ALIVE_METHOD = "Lease.LeaseKeepAlive"
+# Go's client logs in before it opens any stream, and gives up the stream if the login fails with
+# one of etcd's exact messages.
+_LOGIN_METHOD = "Auth.Authenticate"
 _MESSAGES_PER_STEP = 32  # A stream yields to other tasks after this many messages.
 _TIMED_OUT = "etcdserver: request timed out"  # Clients know that the write may have been applied.
 # Go's client and jetcd give up a stream after etcd's exact "no leader", but not after these.
@@ -205,6 +212,16 @@ def _deadline_error(method: Method) -> EtcdError:
     return EtcdError(UNAVAILABLE, _TIMED_OUT)
 
 
+def _is_login_to_retry(running: _RunningCall, error: Exception, status: EtcdError) -> bool:
+    """Return whether a call is a login that has failed only because the node is in trouble."""
+    if running.method.name != _LOGIN_METHOD:
+        return False
+    if status.message == no_leader().message:
+        return not running.metadata.needs_leader
+    is_node_busy = isinstance(error, RequestError) and status.message == too_many_requests().message
+    return is_node_busy or status.code == UNAVAILABLE
+
+
 def _ends_at_shutdown(method: Method) -> bool:
     """Return whether a stopping port aborts a call at once, instead of giving it time to finish."""
     # A `RangeStream` is as short as a `Range`, and Go's client does not repeat it.
@@ -276,8 +293,10 @@ class Dispatcher:
         if status.message == no_leader().message:
             if self._is_stream_to_retry(running.method):
                 return UNAVAILABLE, _STARTING
-            if running.method.name in _EVENT_STREAMS and not running.needs_leader:
+            if running.method.name in EVENT_STREAMS and not running.needs_leader:
                 return UNAVAILABLE, _CUT_OFF
+        if _is_login_to_retry(running, error, status):
+            return UNAVAILABLE, f"{status.message}; try again"
         if running.method.streams_responses and status.message == too_many_requests().message:
             return UNAVAILABLE, status.message  # Clients reopen a stream after this code.
         return status.code, status.message
@@ -294,7 +313,8 @@ class Dispatcher:
         still electing its leader, or catching up with it.
         """
         node = self.node
-        return method.streams_responses and (node.awaits_first_leader or not node.is_cut_off)
+        affects_stream = method.streams_responses or method.name == _LOGIN_METHOD
+        return affects_stream and (node.awaits_first_leader or not node.is_cut_off)
 
     async def _run(self, running: _RunningCall, exchange: Exchange) -> None:
         metadata = running.metadata
@@ -401,8 +421,9 @@ class Dispatcher:
             account.charge(REQUEST_COPIES * size)
         # A node that has a leader has answered recently, and small requests add little until then.
         may_pile_up = is_large or not self.node.has_leader
+        is_sent_on = type(request) is not pb.AuthenticateRequest
         if account.is_closed or (
-            may_pile_up and self.node.abandoned_bytes > ETCD_MAX_ABANDONED_BYTES
+            may_pile_up and is_sent_on and self.node.abandoned_bytes > ETCD_MAX_ABANDONED_BYTES
         ):
             raise too_many_requests()
         return size
@@ -417,7 +438,7 @@ class Dispatcher:
         while True:
             await self.node.wait_until_cut_off()
             for running in self._running:
-                if running.needs_leader or running.method.name in _EVENT_STREAMS:
+                if running.needs_leader or running.method.name in EVENT_STREAMS:
                     running.abort(no_leader())
             await asyncio.sleep(_LEADER_CHECK_INTERVAL_S)
 

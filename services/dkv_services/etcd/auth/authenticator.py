@@ -9,7 +9,7 @@ import asyncio
 import logging
 import ssl
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from hmac import compare_digest
@@ -55,6 +55,7 @@ _STREAMS = frozenset(method.name for method in METHODS.values() if method.stream
 # That includes every stream, because a client can keep one open by not reading it.
 # Other calls may finish, because an auth error would wrongly imply that a write was not applied.
 LONG_LIVED_METHODS = _STREAMS | {"Lock.Lock", "Election.Campaign"}
+EVENT_STREAMS = ("Watch.Watch", "Election.Observe")
 _LONG_POLL_S = 20
 _RETRY_S = 0.2
 _READ_TIMEOUT_S = 1.5  # Without a leader, a login must succeed within etcdctl's two seconds.
@@ -98,6 +99,7 @@ class Authenticator:
         self._refresh_lock = asyncio.Lock()
         # A refresh that has not contacted the node yet, so new callers can still share it.
         self._pending_refresh: asyncio.Task[bool] | None = None
+        self._token_key_writes: dict[tuple[str, bytes], asyncio.Task[bool]] = {}  # By user and key.
         self._tokens = Tokens()
         self._passwords = PasswordChecker()
         self.clients = UserClients(node.kv)
@@ -176,17 +178,28 @@ class Authenticator:
         if key is None or not self._is_valid(credential):
             return None
         if not self._access.users[user.name].token_key:
-            public_key = bytes(key.verify_key)
-            try:
-                await self._node.kv.execute(
-                    ops.AccessTokenKey(user.name, password_id(user), public_key)
-                )
-            except RequestError as error:
-                if error.code is Code.CONDITION_FAILED:
-                    return None
-                raise
-            await self.refresh()
+            # Logins that have shared a check get here together, so they also share the write.
+            writes, public_key = self._token_key_writes, bytes(key.verify_key)
+            write_id = (user.name, public_key)
+            if write_id not in writes:
+                writes[write_id] = _start_shared(self._write_token_key(user, public_key))
+                writes[write_id].add_done_callback(lambda _task: writes.pop(write_id))
+            if not await asyncio.shield(writes[write_id]):
+                return None
         return self._tokens.issue(user, key, self.clock())
+
+    async def _write_token_key(self, user: User, public_key: bytes) -> bool:
+        """Store the key that verifies a user's tokens. Return False if the password has changed."""
+        try:
+            await self._node.kv.execute(
+                ops.AccessTokenKey(user.name, password_id(user), public_key)
+            )
+        except RequestError as error:
+            if error.code is Code.CONDITION_FAILED:
+                return False
+            raise
+        await self.refresh()
+        return True
 
     async def authenticate(self, method: str, token: str, connection: EtcdConnection) -> EtcdCaller:
         """Return who makes a call.
@@ -326,7 +339,7 @@ class Authenticator:
             return credential
         if self.allows_anonymous:
             return _ANONYMOUS
-        if not is_current and method == "Watch.Watch":
+        if not is_current and method in EVENT_STREAMS:
             # The credential may be valid on other nodes, and a rejection ends a watch for good.
             raise no_leader()
         if token and not self._shared_user():
@@ -457,11 +470,7 @@ class Authenticator:
             Whether a leader has confirmed that the rules are current.
         """
         if self._pending_refresh is None:
-            self._pending_refresh = create_shared_task(self._read_if_changed())
-            # Retrieve the exception, or asyncio would log it if all callers have been cancelled.
-            self._pending_refresh.add_done_callback(
-                lambda task: task.cancelled() or task.exception()
-            )
+            self._pending_refresh = _start_shared(self._read_if_changed())
         return await asyncio.shield(self._pending_refresh)
 
     async def _read_if_changed(self) -> bool:
@@ -502,6 +511,14 @@ class Authenticator:
         self._version = rules.access_version
         for listener in self.listeners:
             listener()
+
+
+def _start_shared(work: Coroutine[Any, Any, bool]) -> asyncio.Task[bool]:
+    """Start a task that several callers await, each through `asyncio.shield`."""
+    task = create_shared_task(work)
+    # Retrieve the exception, or asyncio would log it if all callers have been cancelled.
+    task.add_done_callback(lambda _task: task.cancelled() or task.exception())
+    return task
 
 
 def common_name(certificate: Mapping[str, Any]) -> str:

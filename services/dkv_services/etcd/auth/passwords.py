@@ -74,7 +74,7 @@ class Login(NamedTuple):
 
 
 @dataclass(eq=False, repr=False, slots=True)
-class _Job:
+class _SharedCheck:
     """A password check, and the logins that share it.
 
     Attributes:
@@ -106,9 +106,9 @@ class PasswordChecker:
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(_THREADS, "passwords")
         self._running = 0
-        self._jobs: dict[Hashable, _Job] = {}  # The waiting and the running jobs, by key.
+        self._jobs: dict[Hashable, _SharedCheck] = {}  # The waiting and the running jobs, by key.
         # An ordered set of jobs for each host. The hosts are in round-robin order.
-        self._waiting: dict[str, dict[_Job, None]] = {}
+        self._waiting: dict[str, dict[_SharedCheck, None]] = {}
 
     async def hash_for_etcd(self, password: str, login: Login = _DEFAULT_LOGIN) -> str | None:
         """Hash a new password, or return None if it exceeds `MAX_PASSWORD_BYTES`."""
@@ -154,8 +154,16 @@ class PasswordChecker:
         password_bytes = password.encode(errors="surrogatepass")
         if len(password_bytes) > MAX_PASSWORD_BYTES:
             return None
+        jobs = self._waiting.setdefault(login.host, {})
+        # A connection's first attempt is never rejected. Such attempts cannot grow the queue
+        # without bound, because the number of connections is limited. A login that could share a
+        # check is rejected too, or a right guess would stand out from wrong ones at no cost.
+        if login.attempts and len(jobs) >= ETCD_MAX_LOGINS:
+            raise too_many_requests()
         key = (login.host, login.name, password_bytes, subject)
-        job = self._jobs.get(key) or self._enqueue(_Job(key, login, partial(check, password_bytes)))
+        if (job := self._jobs.get(key)) is None:
+            job = self._jobs[key] = _SharedCheck(key, login, partial(check, password_bytes))
+            jobs[job] = None
         if login.attempts < job.login.attempts:
             job.login = login
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
@@ -165,18 +173,8 @@ class PasswordChecker:
             return await result
         finally:
             job.waiters.remove(result)
-            if not job.waiters and job in self._waiting.get(login.host, ()):
-                del self._waiting[login.host][job], self._jobs[key]
-
-    def _enqueue(self, job: _Job) -> _Job:
-        jobs = self._waiting.setdefault(job.login.host, {})
-        # A connection's first attempt is never rejected. Such attempts cannot grow the queue
-        # without bound, because the number of connections is limited.
-        if job.login.attempts and len(jobs) >= ETCD_MAX_LOGINS:
-            raise too_many_requests()
-        jobs[job] = None
-        self._jobs[job.key] = job
-        return job
+            if not job.waiters and job in jobs:
+                del jobs[job], self._jobs[key]
 
     def _start_jobs(self) -> None:
         while self._waiting and self._running < _THREADS:
@@ -193,7 +191,7 @@ class PasswordChecker:
                 # the next job does not wait behind this caller's other work.
                 check.add_done_callback(partial(self._finish, job), context=Context())
 
-    def _finish(self, job: _Job, check: asyncio.Future[Any]) -> None:
+    def _finish(self, job: _SharedCheck, check: asyncio.Future[Any]) -> None:
         self._running -= 1
         del self._jobs[job.key]
         for result in job.waiters:
@@ -206,7 +204,7 @@ class PasswordChecker:
         self._start_jobs()
 
 
-def _pick_next_job(jobs: dict[_Job, None]) -> _Job:
+def _pick_next_job(jobs: dict[_SharedCheck, None]) -> _SharedCheck:
     name_counts = Counter(job.login.name for job in jobs)
     return min(jobs, key=lambda job: (job.login.attempts, name_counts[job.login.name]))
 

@@ -45,7 +45,7 @@ from dkv_services.etcd.limits import (
 from dkv_services.etcd.port_client import PortClient
 from tests.support.etcd.handlers import PortFixture, expect_error, with_port
 from tests.support.etcd.passwords import cheap_hash
-from tests.support.etcd.secured_port import connect
+from tests.support.etcd.secured_port import connect, secured_port
 from tests.support.waiting import async_wait_until
 
 KEY = SigningKey(bytes(32))
@@ -176,6 +176,36 @@ def test_shared_check_is_dropped_only_when_all_its_callers_have_left() -> None:
             assert b"dropped" not in checked
 
     asyncio.run(run())
+
+
+def test_full_queue_rejects_a_right_guess_like_a_wrong_one() -> None:
+    """Otherwise, guesses could be compared with a waiting login's password without any hashing."""
+    checker = PasswordChecker()
+    verify = partial(checker.verify, password_hash=cheap_hash("0"))
+
+    async def run() -> None:
+        with held_checks() as (release, _checked):
+            logins = asyncio.gather(*(verify(str(n)) for n in range(_THREADS + ETCD_MAX_LOGINS)))
+            await asyncio.sleep(0)
+            asyncio.get_running_loop().call_soon(release.set)
+            for guess in "wrong", "0":
+                with pytest.raises(EtcdError, match="too many requests"):
+                    await verify(guess, login=Login(attempts=1))
+            await logins
+
+    asyncio.run(run())
+
+
+@with_port
+async def test_first_logins_with_a_password_share_the_write_of_its_key(port: PortFixture) -> None:
+    """After a password has changed, jetcd logs in once for each of its watches."""
+    await port.kv.access.user_add("web", cheap_hash("sesame"))
+    async with secured_port(port) as etcd:
+        authenticator = etcd.node.singleton(Authenticator)
+        with patch.object(etcd.node.kv, "execute", wraps=etcd.node.kv.execute) as execute:
+            await asyncio.gather(*(authenticator.log_in("web", "sesame", "a") for _ in range(20)))
+    assert sum(type(call.args[0]) is ops.AccessTokenKey for call in execute.call_args_list) == 1
+    assert not authenticator._token_key_writes
 
 
 def after(change: ops.AccessUnassign | ops.AccessPassword) -> Access:

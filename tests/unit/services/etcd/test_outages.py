@@ -1,7 +1,7 @@
 """Calls outlast a short network outage, and leave a node that stays cut off."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 from functools import partial
 from math import inf
@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from dkv._ids import Address
-from dkv.client import ClusterInfo
+from dkv.client import ClusterInfo, Code, Unavailable
 from dkv_services.etcd import node_view
 from dkv_services.etcd.dispatcher import Dispatcher, parse_metadata
 from dkv_services.etcd.errors import UNAUTHENTICATED, UNAVAILABLE
@@ -237,6 +237,36 @@ async def test_node_that_is_cut_off_does_not_reject_a_watch_for_its_credential(
     async with secured_port(port) as etcd, outage(etcd.node):
         with patch.object(node_view, "CUT_OFF_S", 0):
             for common_name, token in ("", "newer"), ("newer", ""):
-                error = await expect_error(etcd(common_name, "Watch.Watch", token))
-                assert error == (UNAVAILABLE, "etcdserver: no leader; restart the watch")
+                for method in "Watch.Watch", "Election.Observe":
+                    error = await expect_error(etcd(common_name, method, token))
+                    assert error == (UNAVAILABLE, "etcdserver: no leader; restart the watch")
             assert (await expect_error(etcd("", "KV.Range", "newer"))).code == UNAUTHENTICATED
+
+
+@with_port
+async def test_login_that_meets_passing_trouble_gets_none_of_etcds_messages(
+    port: PortFixture,
+) -> None:
+    """Go's client logs in before it reopens a watch, and would give that up."""
+    await port.kv.access.user_add("web", cheap_hash("sesame"))
+    async with secured_port(port) as etcd:
+
+        def log_in(needs_leader: bool) -> Awaitable[Any]:
+            call = etcd.start("", "Auth.Authenticate", needs_leader=needs_leader)
+            return call.request_with(name="web", password="sesame").response()
+
+        for code in Code.TIMEOUT, Code.BUSY, Code.STOPPING, Code.NO_LEADER:
+            with patch.object(etcd.node.kv, "execute", side_effect=Unavailable(code, "")):
+                for needs_leader in False, True:
+                    status, message = await expect_error(log_in(needs_leader))
+                    assert status == UNAVAILABLE
+                    assert message.endswith("; try again")
+        assert await log_in(needs_leader=False)
+        async with outage(etcd.node):
+            with patch.object(node_view, "CUT_OFF_S", 0):
+                await etcd.node.wait_until_cut_off()
+                with patch("dkv_services.etcd.dispatcher.ETCD_MAX_ABANDONED_BYTES", -1):
+                    assert await log_in(needs_leader=False)
+                assert await expect_error(log_in(True)) == (UNAVAILABLE, "etcdserver: no leader")
+                etcd.node.awaits_first_leader = True  # A starting etcd would not serve yet.
+                assert await log_in(needs_leader=True)
