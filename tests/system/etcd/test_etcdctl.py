@@ -134,9 +134,12 @@ def test_members_and_endpoints(etcdctl: Etcdctl) -> None:
     assert all(row["Status"]["dbSize"] for row in rows)
     rows = parse_json(etcdctl("endpoint health --cluster -w json"))
     assert [row["health"] for row in rows] == [True, True]
-    wait_until(
-        lambda: len(set(etcdctl("endpoint hashkv --cluster")[1::2])) == 1, "the hashes are equal"
-    )
+
+    def read_hashes() -> set[int]:
+        rows = parse_json(etcdctl("endpoint hashkv --cluster -w json"))
+        return {row["HashKV"]["hash"] for row in rows}
+
+    wait_until(lambda: len(read_hashes()) == 1, "the hashes are equal")
     assert etcdctl("alarm list") == etcdctl("alarm disarm") == []
     assert etcdctl("defrag --cluster").count("Finished") == 2
 

@@ -119,6 +119,27 @@ def _update_reads(call: Call, is_affected: Callable[[MessageDict], bool], **fiel
     return call
 
 
+@_rule(RESPONSES, "A `keys_only` read includes each key's lease, which etcd 3.7 omits")
+def lease_in_keys_only_read(case: Case, expected: Outcome) -> bool:
+    if etcd_version() < (3, 7) or isinstance(case.actual, Status) or isinstance(expected, Status):
+        return False
+    request = case.call.request
+    return _without_leases(request, case.actual) == _without_leases(request, expected)
+
+
+def _without_leases(request: MessageDict, response: MessageDict) -> MessageDict:
+    """Return a copy of a response whose `keys_only` reads, at any depth, have no leases."""
+    response = deepcopy(response)
+    if request.get("keys_only"):
+        for item in response.get("kvs", ()):
+            item.pop("lease", None)
+    ops = request.get("success" if response.get("succeeded") else "failure", ())
+    for op, result in zip(ops, response.get("responses", ()), strict=False):
+        for kind, nested_request in zip(result, op.values(), strict=False):
+            result[kind] = _without_leases(nested_request, result[kind])
+    return response
+
+
 @_rule(REJECTIONS, "A transaction that both puts and deletes a key is always rejected")
 def duplicate_that_etcd_misses(case: Case) -> bool:
     return case.failed_with("duplicate key") and any(
@@ -353,4 +374,7 @@ NEGATIVE_START_REVISION = _difference(
 )
 IGNORED_PROGRESS_REQUEST = _difference(
     "ignored_progress_request", "dkv responds to progress requests that etcd ignores"
+)
+PROGRESS_BEFORE_START = _difference(
+    "progress_before_start", "A progress request is dropped while a watch starts in the future"
 )

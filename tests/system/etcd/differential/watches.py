@@ -24,7 +24,7 @@ class _Stream:
     """A watch stream that separates events from other responses."""
 
     def __init__(self, store: Store, user: str) -> None:
-        self._name = store.name
+        self.name = store.name
         self._received: SimpleQueue[MessageDict | EtcdError] = SimpleQueue()
         self.call = store.clients[user].stream("Watch.Watch", _STREAM_TIMEOUT_S)
         self.events: defaultdict[int, list[MessageDict]] = defaultdict(list)  # By watch ID.
@@ -43,9 +43,9 @@ class _Stream:
         try:
             response = self._received.get(timeout=WAIT_TIMEOUT_S)
         except Empty:
-            raise MismatchError(f"{self._name} did not send an expected watch response") from None
+            raise MismatchError(f"{self.name} did not send an expected watch response") from None
         if isinstance(response, EtcdError):
-            raise MismatchError(f"{self._name} closed the watch stream: {response}")
+            raise MismatchError(f"{self.name} closed the watch stream: {response}")
         if "events" not in response:
             self._responses.append(mask_header(response))
             return
@@ -110,9 +110,14 @@ class UserWatches:
 
     def _check_no_progress(self) -> None:
         """Check that both stores drop a progress request: the next response is a rejection."""
-        for stream in self._dkv, self._etcd:
+        streams = [self._dkv, self._etcd]
+        if differences.is_earlier_release():
+            streams.remove(self._etcd)
+            self._counts[differences.PROGRESS_BEFORE_START.name] += 1
+        for stream in streams:
             stream.call.send(progress_request={})
-            assert stream.request(create_request={"key": b"b", "range_end": b"a"})["canceled"]
+            response = stream.request(create_request={"key": b"b", "range_end": b"a"})
+            assert response.get("canceled"), f"{stream.name} has sent {response}"
         self._counts["dropped progress requests"] += 1
 
     def _check_progress(self) -> None:
