@@ -200,6 +200,8 @@ class AsyncLease:
         The revocation continues if the caller is cancelled. If the cluster is unreachable, nothing
         is raised, and the lease expires after its TTL.
         """
+        if self._is_inherited:
+            return
         self._driver.claim_loop()
         self._start_revoke()
         await self._wait_for_revoke()

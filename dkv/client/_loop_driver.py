@@ -238,7 +238,8 @@ class LoopDriver:
     # -- closing ---------------------------------------------------------------------------------
     async def close(self) -> None:
         """Close the session and the connections. See `AsyncClient.close`."""
-        notice_fork()
+        if self.has_no_loop():
+            self._engine.is_closed = True
         if self._engine.is_closed and not self._engine.connections:
             return
         self.claim_loop()
@@ -290,6 +291,19 @@ class LoopDriver:
         self._engine.release()
 
     # -- the event loop --------------------------------------------------------------------------
+    def has_no_loop(self) -> bool:
+        """Return whether no event loop is running, and none has used the client in this process.
+
+        That is the state of a coroutine that has forked, in the child. It must be able to leave its
+        `async with` blocks, or an error would replace its exit code. Nothing of its own is open.
+        """
+        notice_fork()
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return self.loop is None
+        return False
+
     def claim_loop(self) -> None:
         """Reserve the client for the running event loop, as every request does.
 

@@ -122,7 +122,7 @@ class _Fetch(ABC):
     @property
     def runs_here(self) -> bool:
         """Whether the work belongs to the running event loop, and to this process."""
-        return self.loop is asyncio.get_running_loop() and self._owner_process == current_process()
+        return self._owner_process == current_process() and self.loop is asyncio.get_running_loop()
 
     @abstractmethod
     def cancel(self) -> None:
@@ -391,7 +391,8 @@ class AsyncWatch:
 
     async def close(self) -> None:
         """Stop the iteration, even in another task, and cancel the poll on the node."""
-        self._driver.claim_loop()
+        if not self._driver.has_no_loop():
+            self._driver.claim_loop()
         self._is_closed = True
         fetch = self._fetch
         if fetch is not None and fetch.runs_here:

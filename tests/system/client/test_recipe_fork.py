@@ -277,6 +277,30 @@ thread.join()
     assert output == ["done", "LeaseLost"]
 
 
+def test_child_that_leaves_async_blocks_keeps_its_exit_code(programs: Programs) -> None:
+    output = programs.run("""
+from dkv.recipes import AsyncWorkQueue
+
+async def main():
+    async with async_client() as kv, kv.lease(600), kv.lock("forked-exit"), kv.watch("a") as watch:
+        await watch.next(timeout=0.01)  # This leaves a poll in flight.
+        queue = AsyncWorkQueue(kv, "forked-exit-jobs", ttl=600)
+        for error in SystemExit(3), LookupError(4):
+            await queue.put("a")
+            try:
+                async with await queue.claim():
+                    if not os.fork():
+                        raise error
+                    print(os.waitstatus_to_exitcode(os.wait()[1]), flush=True)
+            except LookupError:
+                sys.exit(4)
+        print(await queue.count())
+
+asyncio.run(main())
+""")
+    assert output == ["3", "4", "0"]
+
+
 def test_fork_does_not_disturb_the_parents_waiters(run: Run) -> None:
     output = run("""
 semaphore = Semaphore(kv, "s", limit=1, ttl=600)
