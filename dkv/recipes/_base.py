@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from functools import partial
+from types import CodeType
 from typing import Any, Self
 
 from dkv import _timers, lowlevel
@@ -120,6 +121,43 @@ async def invoke(function: Callable[..., Any], *args: object) -> Any:
     with background_work(traced=True):
         result = function(*args)
         return await result if inspect.isawaitable(result) else result
+
+
+def check_has_run(function: Callable[..., Any], result: object) -> None:
+    """Make sure that a call has done its work, instead of only creating a coroutine or generator.
+
+    Args:
+        function: The application's handler or function.
+        result: What it has returned, after any `await`.
+
+    Raises:
+        TypeError: The result is an unfinished coroutine or async generator, or the function's own
+            unfinished generator. Other generators, such as that of `Executor.map`, may merely hold
+            the results of finished work.
+    """
+    if inspect.iscoroutine(result) and result.cr_frame:
+        result.close()  # Avoids Python's warning about the same mistake.
+        raise TypeError(
+            f"{result.__qualname__}() returned a coroutine that nobody awaits, so its body has not "
+            "run; await it in an `async def` function, and pass that to the recipe's Async class"
+        )
+    if (inspect.isasyncgen(result) and result.ag_frame) or (
+        inspect.isgenerator(result) and result.gi_frame and _has_code(function, result.gi_code)
+    ):
+        raise TypeError(
+            f"{result.__qualname__}() returned a generator that nobody iterates, so its body has "
+            "not run; remove its `yield`, or pass a function that iterates over it"
+        )
+
+
+def _has_code(function: object, code: CodeType) -> bool:
+    """Return whether this is the code of a callable, or of anything that it wraps."""
+    return (
+        getattr(function, "__code__", None) is code
+        or (isinstance(function, partial) and _has_code(function.func, code))
+        or (hasattr(function, "__wrapped__") and _has_code(function.__wrapped__, code))
+        or (inspect.isfunction(call := type(function).__call__) and _has_code(call, code))
+    )
 
 
 class AsyncBackgroundRecipe(ABC):

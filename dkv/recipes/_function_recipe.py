@@ -13,7 +13,7 @@ from dkv.client import (
     Compare,
 )
 from dkv.lowlevel import BackgroundRunner
-from dkv.recipes._base import AsyncBackgroundRecipe, logger
+from dkv.recipes._base import AsyncBackgroundRecipe, check_has_run, logger
 from dkv.recipes._blocking import (
     BackgroundRecipe,
     in_thread,
@@ -133,14 +133,14 @@ class FunctionRecipe(BackgroundRecipe[InnerT]):
     async def _start_closing(self) -> None:
         lowlevel.create_task(self._background.kv, self._inner.close())
 
-    def _call_function(self, argument: object) -> object:
+    def _call_function(self, argument: object) -> None:
         self._function_thread = threading.current_thread()
-        return self._function(argument)
+        check_has_run(self._function, self._function(argument))
 
-    async def _run_function(self, argument: object, stopping: threading.Event) -> object:
+    async def _run_function(self, argument: object, stopping: threading.Event) -> None:
         result = self._start_thread(argument)
         # A thread cannot be cancelled, so signal it and wait.
         with suppress(asyncio.CancelledError):
             await asyncio.wait([result])
         stopping.set()
-        return await result
+        await result

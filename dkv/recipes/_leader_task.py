@@ -14,7 +14,9 @@ task therefore never overlap, and a successor does not start while a healthy lea
 """
 
 import asyncio
+import inspect
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 from dkv import _timers, lowlevel
 from dkv.client import (
@@ -27,7 +29,7 @@ from dkv.client import (
     background_work,
 )
 from dkv.lowlevel import BackgroundRunner
-from dkv.recipes._base import Key, RetryPause, logger, to_bytes, to_text
+from dkv.recipes._base import Key, RetryPause, check_has_run, logger, to_bytes, to_text
 from dkv.recipes._blocking import (
     get_background,
 )
@@ -177,7 +179,10 @@ class AsyncLeaderTask(AsyncFunctionRecipe):
             # The process may have been paused since it was elected.
             leadership.check()
             with background_work(traced=True):
-                await self._function(leadership)
+                result: Any = self._function(leadership)
+                if not inspect.isawaitable(result):  # The `await` would fail without saying why.
+                    check_has_run(self._function, result)
+                check_has_run(self._function, await result)
         except Exception:
             logger.exception("the function of %s has failed", self._description)
             if clock() - started_at < _MAX_RESTART_DELAY_S:

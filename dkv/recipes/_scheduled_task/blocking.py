@@ -1,6 +1,5 @@
 """The scheduled task for `Client`."""
 
-import inspect
 from collections.abc import Callable
 
 from dkv.client import Client
@@ -92,17 +91,13 @@ class ScheduledTask(FunctionRecipe[AsyncScheduledTask]):
         )
         super().__init__(background, inner, function)
 
-    def _call_function(self, argument: object) -> object:
+    def _call_function(self, argument: object) -> None:
         try:
-            return super()._call_function(argument)
+            super()._call_function(argument)
         except SystemExit as error:
-            if error.code:
+            if error.code:  # Many commands, such as click's, also exit when they succeed.
                 raise
-            return None  # Many commands, such as click's, end in this way when they succeed.
 
     async def _run_attempt(self, inner: AsyncScheduledRun) -> None:
         run = ScheduledRun(self._background, inner)
-        # The work has not been done, so the run must not be recorded as a success.
-        if inspect.iscoroutine(result := await self._run_function(run, run.stopping)):
-            result.close()
-            raise TypeError("the function returned a coroutine; use AsyncScheduledTask")
+        await self._run_function(run, run.stopping)

@@ -31,6 +31,7 @@ from dkv.recipes._base import (
     Key,
     RetryPause,
     check_count,
+    check_has_run,
     check_seconds,
     invoke,
     logger,
@@ -390,7 +391,8 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         logger.info("%s: %s is starting", self._description, claim)
         due = claim.due.astimezone(self._planner.schedule.zone)
         try:
-            await invoke(self._function, AsyncScheduledRun(permit, due, claim.attempt))
+            run = AsyncScheduledRun(permit, due, claim.attempt)
+            check_has_run(self._function, await invoke(self._function, run))
         except asyncio.CancelledError:
             logger.error("%s: %s was cancelled", self._description, claim)
             return replace(claim, outcome="interrupted")

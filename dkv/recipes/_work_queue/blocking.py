@@ -1,7 +1,6 @@
 """The work queue for `Client`."""
 
 import asyncio
-import inspect
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -9,7 +8,7 @@ from typing import Self, overload
 
 from dkv.client import Client, Do
 from dkv.lowlevel import BackgroundRunner
-from dkv.recipes._base import Key
+from dkv.recipes._base import Key, check_has_run
 from dkv.recipes._blocking import BackgroundRecipe, get_background, in_thread, undo_on_interrupt
 from dkv.recipes._work_queue.claim import Claim
 from dkv.recipes._work_queue.job import AsyncJob, BaseJob
@@ -268,10 +267,7 @@ class WorkQueue:
             except asyncio.CancelledError:
                 job.lost.set()
                 raise
-            # The work has not been done, so the job must not be acknowledged.
-            if inspect.iscoroutine(result):
-                result.close()
-                raise TypeError("the handler returned a coroutine; use AsyncWorkQueue")
+            check_has_run(handler, result)
 
         inner = _ThreadWorker(
             background.kv, self._inner._as_source(), handle, concurrency, shutdown_timeout

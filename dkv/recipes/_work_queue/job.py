@@ -6,6 +6,7 @@ worker finished the job, or another one that claimed it later.
 """
 
 import asyncio
+import inspect
 import json
 from collections.abc import Awaitable, Callable, Sequence
 from functools import wraps
@@ -26,6 +27,14 @@ from dkv.client import (
 from dkv.recipes._base import TRANSIENT_ERRORS, RetryPause, logger, to_text
 from dkv.recipes._work_queue.claim import Claim
 from dkv.recipes._work_queue.retry_policy import check_delay
+
+_TRACKED_METHODS = ("ack", "retry", "release")
+
+
+def is_tracked_call(result: object) -> bool:
+    """Return whether this is a job's coroutine, which its block completes even without `await`."""
+    names = [getattr(AsyncJob, name).__qualname__ for name in _TRACKED_METHODS]
+    return inspect.iscoroutine(result) and result.__qualname__ in names
 
 
 class BaseJob:
@@ -113,7 +122,7 @@ class AsyncJob(BaseJob):
         self._unfinished_calls: list[Callable[[], Awaitable[None]]] = []
         self._has_failed_call = False
         # With a decorator, `unittest.mock` would not see that the class's methods are async.
-        for name in ("ack", "retry", "release"):
+        for name in _TRACKED_METHODS:
             setattr(self, name, self._track_calls(getattr(self, name)))
 
     async def ack(self, *operations: Do) -> None:
@@ -179,6 +188,8 @@ class AsyncJob(BaseJob):
         if delay is None:
             delay = self._claim.policy.delay_after(self.attempt)
         check_delay(self._kv, "delay", delay)
+        if self._claim.is_inherited:
+            return
         lowlevel.claim_loop(self._kv)
         if self._claim.is_cancelled or not self.remaining:
             await self.release()

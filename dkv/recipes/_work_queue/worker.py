@@ -21,13 +21,14 @@ from dkv.recipes._base import (
     AsyncBackgroundRecipe,
     RetryPause,
     check_count,
+    check_has_run,
     check_seconds,
     invoke,
     logger,
 )
 from dkv.recipes._work_queue.claim import Claim, release_all
 from dkv.recipes._work_queue.claimer import FreeSlots
-from dkv.recipes._work_queue.job import AsyncJob
+from dkv.recipes._work_queue.job import AsyncJob, is_tracked_call
 
 _ISOLATION_TIMEOUT_S = 60.0
 _MAX_ISOLATION_DOUBLINGS = 10
@@ -153,7 +154,9 @@ class AsyncWorker(AsyncBackgroundRecipe):
         assert task is not None
         claim.observe_loss(lambda: _cancel_once(task, claim))
         try:
-            await invoke(self._handler, job)
+            result = await invoke(self._handler, job)
+            if not is_tracked_call(result):
+                check_has_run(self._handler, result)
         except asyncio.CancelledError as error:
             if task.cancelling():
                 raise

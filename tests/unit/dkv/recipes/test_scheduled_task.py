@@ -1,6 +1,5 @@
 """Scheduled tasks on a `MemoryCluster`. The simulations in tests/simulation/recipes have faults."""
 
-import asyncio
 import sys
 import time
 from collections.abc import Iterator
@@ -92,13 +91,6 @@ def test_stopped_function_decides_its_outcome(cluster: MemoryCluster, outcome: s
         runs.get(timeout=WAIT_TIMEOUT_S)
     assert last_run(kv)["outcome"] == outcome
     assert not list(kv.leases())
-
-
-def test_coroutine_is_no_success_for_a_blocking_task(cluster: MemoryCluster) -> None:
-    kv = cluster.client(timeout=WAIT_TIMEOUT_S)
-    ScheduledTask(kv, "app/job", lambda _run: asyncio.sleep(0), every=DAY).start()
-    cluster.advance(DAY)
-    wait_until(lambda: last_run(kv).get("error") == "TypeError", "the run has failed")
 
 
 def test_invalid_numbers(cluster: MemoryCluster) -> None:

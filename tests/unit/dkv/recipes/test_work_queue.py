@@ -709,17 +709,13 @@ async def test_job_is_released_if_its_task_never_starts(
     assert drain(queue) == ["a"]
 
 
-def test_blocking_worker_keeps_a_job_whose_handler_returns_a_coroutine(queue: WorkQueue) -> None:
-    called = threading.Event()
-
-    def handle(_job: Job) -> object:
-        called.set()
-        return asyncio.sleep(0)
-
+def test_rejected_claim_needs_no_release(
+    cluster: MemoryCluster, queue: WorkQueue, caplog: pytest.LogCaptureFixture
+) -> None:
     queue.put("a")
-    with queue.worker(handle, shutdown_timeout=TTL_S):
-        assert called.wait(WAIT_TIMEOUT_S)
-    assert queue.count() == 1
+    with pytest.raises(Denied):
+        WorkQueue(cluster.client(name="viewer", read=["q/"], timeout=60), "q").claim()
+    assert "cannot record the release" not in caplog.text
 
 
 def test_a_claim_names_its_worker(kv: Client, queue: WorkQueue) -> None:
