@@ -490,6 +490,21 @@ class ResolverTest < Minitest::Test
   end
 end
 
+class ZeroMQTest < Minitest::Test
+  ZeroMQ = Dkv.const_get(:ZeroMQ)
+
+  # Ruby's exit can make the I/O thread repeat a cleanup, and libzmq frees a closed socket.
+  def test_a_socket_is_closed_only_once
+    context = ZeroMQ::Context.new
+    socket = context.socket(ZMQ::DEALER)
+    socket.close
+    ZeroMQ.stub(:zmq_close, ->(_pointer) { flunk "closed twice" }) { socket.close }
+    assert_nil socket.socket
+  ensure
+    context.close
+  end
+end
+
 class RetryLogTest < Minitest::Test
   def test_a_cause_is_logged_once_it_persists_and_then_once_a_minute
     log = Dkv.const_get(:RetryLog).new("work")

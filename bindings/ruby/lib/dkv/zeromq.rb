@@ -1,6 +1,7 @@
 # frozen_string_literal: true
 
 require "ffi-rzmq"
+require_relative "interrupts"
 
 module Dkv
   # The libzmq calls of the I/O thread.
@@ -49,7 +50,7 @@ module Dkv
 
     # A socket whose methods never wait. Those that set it up raise SystemCallError.
     class Socket
-      # The pointer, under the name that ZMQ::Poller expects.
+      # The pointer, under the name that ZMQ::Poller expects. It is nil once the socket is closed.
       attr_reader :socket
 
       def initialize(pointer)
@@ -87,7 +88,13 @@ module Dkv
         ZeroMQ.zmq_msg_close(@message)
       end
 
-      def close = ZeroMQ.zmq_close(socket)
+      # Ruby's exit can interrupt a connection's cleanup, which is then repeated.
+      def close
+        Interrupts.deferred do
+          ZeroMQ.zmq_close(socket) if socket
+          @socket = nil
+        end
+      end
 
       private
 
