@@ -94,6 +94,15 @@ def test_crash_during_turn_keeps_commits_atomic_and_ordered() -> None:
     assert torn_writes
 
 
+def test_copy_is_never_ahead_of_what_a_later_crash_leaves() -> None:
+    disk = create_disk()
+    disk.begin_turn(LOG)
+    persist_entry(disk)
+    assert read_log_state(disk.copy()) == (False, 0, INITIAL_WATERMARK)
+    disk.end_turn(LOG)
+    assert read_log_state(disk.copy()) == (True, 1, INITIAL_WATERMARK._replace(current_term=1))
+
+
 def test_the_writes_of_a_finished_turn_are_durable() -> None:
     for explicit_turn in (True, False):
         disk = create_disk()

@@ -272,6 +272,10 @@ class SimDisk:
         clone._copy_from(self, PARTS)
         clone.undo = [*self.undo]
         clone.lose_unsynced()
+        # A later crash can still undo these commits, and no older copy can be ahead of its disk.
+        for commits in self._in_flight.values():
+            for changes in reversed(commits):
+                clone._undo(changes)
         return clone
 
     def roll_back(self, image: "SimDisk", parts: Iterable[str] = PARTS) -> None:
