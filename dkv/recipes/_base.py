@@ -139,7 +139,7 @@ def check_has_run(function: Callable[..., Any], result: object) -> None:
         result.close()  # Avoids Python's warning about the same mistake.
         raise TypeError(
             f"{result.__qualname__}() returned a coroutine that nobody awaits, so its body has not "
-            "run; await it in an `async def` function, and pass that to the recipe's Async class"
+            "run; add the `await`, and use the recipe's Async class if you do not already"
         )
     if (inspect.isasyncgen(result) and result.ag_frame) or (
         inspect.isgenerator(result) and result.gi_frame and _has_code(function, result.gi_code)
