@@ -281,7 +281,7 @@ def test_child_that_leaves_async_blocks_keeps_its_exit_code(programs: Programs) 
     output = programs.run("""
 from dkv.recipes import AsyncWorkQueue
 
-async def main():
+async def fork_in_blocks():
     async with async_client() as kv, kv.lease(600), kv.lock("forked-exit"), kv.watch("a") as watch:
         await watch.next(timeout=0.01)  # This leaves a poll in flight.
         queue = AsyncWorkQueue(kv, "forked-exit-jobs", ttl=600)
@@ -295,6 +295,14 @@ async def main():
             except LookupError:
                 sys.exit(4)
         print(await queue.count())
+
+async def main():
+    try:
+        await fork_in_blocks()
+    except SystemExit as error:
+        os._exit(error.code)  # With Python 3.14, asyncio cannot end a task in a forked child.
+    except Exception:
+        os._exit(1)
 
 asyncio.run(main())
 """)
