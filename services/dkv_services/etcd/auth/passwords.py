@@ -6,7 +6,7 @@ snapshots, have bcrypt hashes. etcd knows only those, so they still work after a
 
 import asyncio
 import re
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
@@ -39,6 +39,8 @@ _BCRYPT_MIN_COST = 4
 _BCRYPT_MAX_BYTES = 72  # bcrypt ignores the rest of a password.
 _BCRYPT_FORMAT = re.compile(r"\$2[aby]\$(?P<cost>[0-9]{2})\$[A-Za-z0-9./]{53}")
 _THREADS = 2
+# A fleet in the middle of a password rotation uses two passwords for one name.
+_JOINABLE_CHECKS = 2
 _SEED_BYTES = 32
 T = TypeVar("T")
 _HASH_FORMAT = re.compile(
@@ -78,15 +80,17 @@ class _SharedCheck:
     """A password check, and the logins that share it.
 
     Attributes:
-        key: Is equal for the logins that may share the check. It contains the password.
+        key: Is equal for the logins that may share the check if they have the same password.
+        password: The password to check.
         login: The one of these logins that has the highest priority.
-        check: Runs on a thread, and returns the result.
+        check: Runs on a thread with the password, and returns the result.
         waiters: A future for each login that still waits for the result.
     """
 
     key: Hashable
+    password: bytes
     login: Login
-    check: Callable[[], object]
+    check: Callable[[bytes], object]
     waiters: set[asyncio.Future[Any]] = field(default_factory=set)
 
 
@@ -101,12 +105,17 @@ class PasswordChecker:
 
     Simultaneous logins from one host share a check if they have the same name and password. jetcd
     logs in for each call until it has a token, and gives up a watch whose login fails.
+
+    Whoever joins a check can tell by the timing, and so has tested a guess without any hashing.
+    Therefore only the two latest checks of a host, name and hash can be joined. Each wrong guess
+    displaces one for good, even if it is then cancelled, so a login exposes itself to two guesses.
     """
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(_THREADS, "passwords")
         self._running = 0
-        self._jobs: dict[Hashable, _SharedCheck] = {}  # The waiting and the running jobs, by key.
+        # The latest jobs of each key. None keeps the place of one that has ended.
+        self._joinable: dict[Hashable, deque[_SharedCheck | None]] = {}
         # An ordered set of jobs for each host. The hosts are in round-robin order.
         self._waiting: dict[str, dict[_SharedCheck, None]] = {}
 
@@ -160,9 +169,10 @@ class PasswordChecker:
         # check is rejected too, or a right guess would stand out from wrong ones at no cost.
         if login.attempts and len(jobs) >= ETCD_MAX_LOGINS:
             raise too_many_requests()
-        key = (login.host, login.name, password_bytes, subject)
-        if (job := self._jobs.get(key)) is None:
-            job = self._jobs[key] = _SharedCheck(key, login, partial(check, password_bytes))
+        key = (login.host, login.name, subject)
+        if (job := self._find_joinable(key, password_bytes)) is None:
+            job = _SharedCheck(key, password_bytes, login, check)
+            self._joinable.setdefault(key, deque(maxlen=_JOINABLE_CHECKS)).append(job)
             jobs[job] = None
         if login.attempts < job.login.attempts:
             job.login = login
@@ -174,7 +184,19 @@ class PasswordChecker:
         finally:
             job.waiters.remove(result)
             if not job.waiters and job in jobs:
-                del jobs[job], self._jobs[key]
+                del jobs[job]
+                self._forget(job)
+
+    def _find_joinable(self, key: Hashable, password: bytes) -> _SharedCheck | None:
+        latest = self._joinable.get(key, ())
+        return next((job for job in latest if job and compare_digest(job.password, password)), None)
+
+    def _forget(self, job: _SharedCheck) -> None:
+        """Drop a job that has ended, and with it the password."""
+        if (latest := self._joinable.get(job.key)) and job in latest:
+            latest[latest.index(job)] = None
+            if not any(latest):
+                del self._joinable[job.key]
 
     def _start_jobs(self) -> None:
         while self._waiting and self._running < _THREADS:
@@ -185,7 +207,8 @@ class PasswordChecker:
                 job = _pick_next_job(jobs)
                 del jobs[job]
                 self._running += 1
-                check = asyncio.get_running_loop().run_in_executor(self._threads, job.check)
+                loop = asyncio.get_running_loop()
+                check = loop.run_in_executor(self._threads, job.check, job.password)
                 # For fairness, the event loop has one queue of callbacks per user, selected by a
                 # context variable (`TASK_OWNER`). An empty context bypasses those queues, so that
                 # the next job does not wait behind this caller's other work.
@@ -193,7 +216,7 @@ class PasswordChecker:
 
     def _finish(self, job: _SharedCheck, check: asyncio.Future[Any]) -> None:
         self._running -= 1
-        del self._jobs[job.key]
+        self._forget(job)
         for result in job.waiters:
             if result.cancelled():
                 continue

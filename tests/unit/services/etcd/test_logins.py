@@ -109,10 +109,12 @@ def held_checks() -> Iterator[tuple[threading.Event, list[bytes]]]:
     release = threading.Event()
     checked: list[bytes] = []
 
-    def hold(check: Callable[..., object], password: bytes, **arguments: object) -> object:
+    def hold(
+        check: Callable[..., object], password: bytes, *args: object, **arguments: object
+    ) -> object:
         checked.append(password)
         release.wait()
-        return check(password, **arguments)
+        return check(password, *args, **arguments)
 
     checks = {name: getattr(passwords, name) for name in ("_verify", "_derive_signing_key")}
     with patch.multiple(
@@ -149,7 +151,7 @@ def test_equal_logins_from_one_host_share_a_check(is_known: bool) -> None:
             assert len(checked) == 1 + len(others)
             await log_in("sesame", Login("a", "web"))  # No result is kept.
             assert len(checked) == 2 + len(others)
-        assert not checker._jobs
+        assert not checker._joinable
 
     asyncio.run(run())
 
@@ -172,10 +174,80 @@ def test_shared_check_is_dropped_only_when_all_its_callers_have_left() -> None:
             await asyncio.wait(leaving)
             release.set()
             assert await staying
-            await async_wait_until(lambda: not checker._jobs, "no password is kept")
+            await async_wait_until(lambda: not checker._joinable, "no password is kept")
             assert b"dropped" not in checked
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("guesses", "check_count"),
+    [
+        ("right old right old right", 1),
+        ("right wrong1 wrong2 right", 2),
+        ("right cancelled1 cancelled2 right", 2),
+        ("right wrong1 cancelled2 right", 2),
+        ("right cancelled1 cancelled1 right", 2),
+        ("right finished1 finished2 right", 2),
+    ],
+)
+def test_only_the_two_latest_checks_can_be_joined(guesses: str, check_count: int) -> None:
+    """Otherwise, a right guess would stand out from any number of unhashed wrong ones."""
+    checker = PasswordChecker()
+    release = threading.Event()
+    checked: list[bytes] = []
+
+    def check(password: bytes) -> None:
+        checked.append(password)
+        if not password.startswith(b"finished"):
+            release.wait()
+
+    def start(password: str, name: str = "ada") -> asyncio.Task[None]:
+        return asyncio.create_task(checker._run(check, password, Login(name=name), "hash"))
+
+    async def run() -> None:
+        logins = [] if "finished" in guesses else [start("", str(n)) for n in range(_THREADS)]
+        for guess in guesses.split():
+            logins.append(start(guess))
+            await asyncio.sleep(0)
+            if guess.startswith("cancelled"):
+                logins[-1].cancel()
+            if guess.startswith(("cancelled", "finished")):
+                await asyncio.wait([logins.pop()])
+        release.set()
+        await asyncio.gather(*logins)
+
+    asyncio.run(run())
+    assert checked.count(b"right") == check_count
+    assert not checker._joinable
+
+
+@pytest.mark.parametrize("method", ["verify", "derive_signing_key"])
+def test_old_password_does_not_join_its_check_from_before_a_change(method: str) -> None:
+    checker = PasswordChecker()
+
+    def log_in(password_hash: str) -> Awaitable[object]:
+        user = replace(WEB_USER, password=password_hash, token_key=b"")
+        return getattr(checker, method)("old", password_hash if method == "verify" else user)
+
+    async def run() -> list[object]:
+        with held_checks() as (release, _checked):
+            logins = asyncio.gather(log_in(cheap_hash("old")), log_in(cheap_hash("new")))
+            asyncio.get_running_loop().call_soon(release.set)
+            return await logins
+
+    before, after = asyncio.run(run())
+    assert before
+    assert not after
+
+
+def test_new_hashes_are_never_shared() -> None:
+    async def run() -> list[str | None]:
+        checker = PasswordChecker()
+        return await asyncio.gather(*(checker.hash_for_etcd("same") for _ in range(2)))
+
+    with patch.object(passwords, "_BCRYPT_COST", passwords._BCRYPT_MIN_COST):
+        assert len(set(asyncio.run(run()))) == 2
 
 
 def test_full_queue_rejects_a_right_guess_like_a_wrong_one() -> None:
