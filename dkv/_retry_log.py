@@ -28,7 +28,7 @@ class RetryLog:
         self._failing_since_s: float | None = None
         self._next_warning_s: dict[str, float] = {}
 
-    def record_failure(self, error: DkvError) -> None:
+    def record_failure(self, error: Exception) -> None:
         """Record that an attempt has failed, and will be repeated."""
         now_s = self._clock()
         if self._failing_since_s is None:
@@ -48,8 +48,10 @@ class RetryLog:
             self._warn("able to %s again", self._action)
 
 
-def _is_lasting(error: DkvError) -> bool:
+def _is_lasting(error: Exception) -> bool:
     """Return whether an error needs an operator, or has outlasted the client's own retries."""
+    if not isinstance(error, DkvError):  # No leader election causes it.
+        return True
     return isinstance(error, Unavailable | Denied | Invalid) or (
         isinstance(error, RequestError) and error.code is Code.LEASE_LIMIT_EXCEEDED
     )

@@ -11,7 +11,6 @@ renewals of the other thread. If two observations race, the next one corrects th
 from collections.abc import Callable, Sized
 from enum import StrEnum
 
-from dkv._errors import DkvError
 from dkv._limits import SECOND
 from dkv._retry_log import RetryLog
 from dkv.client._concurrency.callbacks import DEBUG, INFO, WARNING, ClientLog
@@ -220,7 +219,7 @@ class ClientRetryLog(RetryLog):
         super().__init__(action, clock, monitor.warn_of_retries)
         self._monitor = monitor
 
-    def record_failure(self, error: DkvError) -> None:
+    def record_failure(self, error: Exception) -> None:
         """Record that an attempt has failed, unless the log already says that all do."""
         if self._monitor.state is not ConnectionState.DISCONNECTED:
             super().record_failure(error)

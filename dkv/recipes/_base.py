@@ -12,6 +12,7 @@ from types import CodeType
 from typing import Any, Self
 
 from dkv import _timers, lowlevel
+from dkv._failures import ungroup_exit
 from dkv._host.process_identity import current_process
 from dkv._retry_log import RetryLog
 from dkv.client import (
@@ -118,7 +119,7 @@ def describe_error(error: BaseException) -> str:
 
 async def invoke(function: Callable[..., Any], *args: object) -> Any:
     """Call an application's function or coroutine function, and return its result."""
-    with background_work(traced=True):
+    with background_work(traced=True), ungroup_exit():
         result = function(*args)
         return await result if inspect.isawaitable(result) else result
 

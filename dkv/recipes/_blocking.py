@@ -7,10 +7,11 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Generic, Self, TypeVar
 
-from dkv import lowlevel
-from dkv.client import Client, DkvError, Rejected
+from dkv import _timers, lowlevel
+from dkv._retry_log import RetryLog
+from dkv.client import AsyncClient, Client, DkvError, Rejected
 from dkv.lowlevel import BackgroundRunner
-from dkv.recipes._base import AsyncBackgroundRecipe
+from dkv.recipes._base import RETRY_DELAY_S, AsyncBackgroundRecipe, logger
 
 T = TypeVar("T")
 InnerT = TypeVar("InnerT", bound=AsyncBackgroundRecipe)
@@ -79,6 +80,55 @@ def in_thread(
     return start
 
 
+class ThreadRetry:
+    """Paces and logs a recipe's attempts to start calls while the process is short of threads.
+
+    Args:
+        kv: The client.
+        description: Names the recipe in the log.
+    """
+
+    def __init__(self, kv: AsyncClient, description: str) -> None:
+        action = f"start a thread for the {description}"
+        self._log = RetryLog(action, partial(lowlevel.current_time, kv), logger.warning)
+        self._paused_count = 0
+
+    def attempt(self, start: Callable[..., T], *args: object) -> T | None:
+        """Try to start a call.
+
+        Args:
+            start: Starts the call without waiting for it, like the result of `in_thread`.
+            *args: Its arguments.
+
+        Returns:
+            Its result, or None if no thread is available. Call `pause` before the next attempt.
+
+        Raises:
+            RuntimeError: The interpreter refuses threads because it is shutting down.
+        """
+        try:
+            call = start(*args)
+        except RuntimeError as error:
+            # Before Python 3.13, only the message tells a shortage from a shutdown, which may
+            # itself be waiting for this recipe.
+            if "can't start new thread" not in str(error):
+                raise
+            self._log.record_failure(error)
+            return None
+        # With fewer threads than calls, each of them would otherwise log an end of the shortage.
+        if not self._paused_count:
+            self._log.record_success()
+        return call
+
+    async def pause(self) -> None:
+        """Wait after a failed attempt. Nothing announces that a thread has become available."""
+        self._paused_count += 1
+        try:
+            await _timers.sleep(RETRY_DELAY_S)
+        finally:
+            self._paused_count -= 1
+
+
 def run_into_future(function: Callable[[], Any], future: asyncio.Future[Any]) -> None:
     """Call a function, and pass its outcome to a future of another thread's event loop."""
     try:
@@ -87,7 +137,15 @@ def run_into_future(function: Callable[[], Any], future: asyncio.Future[Any]) ->
         resolve = partial(future.set_exception, _as_ordinary_error(error))
     # The loop is closed if the client was closed in the meantime.
     with suppress(RuntimeError):
-        future.get_loop().call_soon_threadsafe(lambda: future.done() or resolve())
+        future.get_loop().call_soon_threadsafe(_resolve_once, future, resolve)
+    # The error's traceback holds this frame. A reference back to the error would keep the failed
+    # function's variables alive until the cycle collector runs.
+    del future, resolve
+
+
+def _resolve_once(future: asyncio.Future[Any], resolve: Callable[[], None]) -> None:
+    if not future.done():
+        resolve()
 
 
 def _as_ordinary_error(error: BaseException) -> Exception:

@@ -62,6 +62,7 @@ from dkv.recipes._base import (
 )
 from dkv.recipes._blocking import (
     BackgroundRecipe,
+    ThreadRetry,
     get_background,
     in_thread,
     require_plain_function,
@@ -287,6 +288,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         self._pause = RetryPause(kv, f"update the {self._description}")
         # Runs application code. The blocking cache replaces it with a call on another thread.
         self._invoke: Callable[..., Awaitable[Any]] = invoke
+        self._thread_retry = ThreadRetry(kv, self._description)
         self._state: CacheState[T] | None = None
         self._change_count = 0
         self._watch: AsyncWatch | None = None
@@ -572,7 +574,9 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         if not events:
             return False
         cursor = watch.cursor
-        builder = StateBuilder(self._state or CacheState(), self._prefix, self._decode)
+        builder = StateBuilder(
+            self._state or CacheState(), self._prefix, self._decode, can_exit=self._invoke is invoke
+        )
         if not self._cursor:
             builder.add([Event("reset")])
         await self._decode_events(builder, events)
@@ -592,8 +596,16 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     async def _decode_events(self, builder: StateBuilder[T], events: list[Event]) -> None:
         changes = [event for event in events if event.kind != "progress"]
         for start in range(0, len(changes), _CHUNK_EVENTS):
-            await self._invoke(builder.add, changes[start : start + _CHUNK_EVENTS])
+            await (await self._start_call(builder.add, changes[start : start + _CHUNK_EVENTS]))
             await asyncio.sleep(0)
+
+    async def _start_call(self, function: Callable[..., object], *args: object) -> Awaitable[Any]:
+        """Start application code. Like an outage, a shortage of threads fails only `start`."""
+        if not self._is_ready:
+            return self._invoke(function, *args)
+        while (call := self._thread_retry.attempt(self._invoke, function, *args)) is None:
+            await self._thread_retry.pause()
+        return call
 
     # -- reporting -------------------------------------------------------------------------------
     async def _monitor_staleness(self) -> None:
@@ -638,7 +650,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             self._description,
             failure.key,
             failure.revision,
-            type(failure.error).__name__,
+            failure.error_name,
         )
         await self._call_back("on_error", self._on_error, failure.key, failure.error)
 
@@ -647,9 +659,10 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     ) -> None:
         if callback is None:
             return
+        call = await self._start_call(callback, *args)
         # `gather` runs the callback as a separate task. It can then neither stop the cache by
         # awaiting something that was cancelled, nor swallow the cache's own cancellation.
-        (result,) = await asyncio.gather(self._invoke(callback, *args), return_exceptions=True)
+        (result,) = await asyncio.gather(call, return_exceptions=True)
         if isinstance(result, BaseException):
             logger.error("%s: `%s` raised %s", self._description, name, describe_error(result))
 

@@ -143,4 +143,7 @@ class FunctionRecipe(BackgroundRecipe[InnerT]):
         with suppress(asyncio.CancelledError):
             await asyncio.wait([result])
         stopping.set()
-        await result
+        try:
+            await result
+        finally:
+            del result  # As in `run_into_future`, this would form a cycle with its error.

@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from dkv import _timers, lowlevel
+from dkv._failures import is_failure, ungroup_exit
 from dkv.client import (
     AsyncClient,
     AsyncLeaderPermit,
@@ -178,12 +179,14 @@ class AsyncLeaderTask(AsyncFunctionRecipe):
         try:
             # The process may have been paused since it was elected.
             leadership.check()
-            with background_work(traced=True):
+            with background_work(traced=True), ungroup_exit():
                 result: Any = self._function(leadership)
                 if not inspect.isawaitable(result):  # The `await` would fail without saying why.
                     check_has_run(self._function, result)
                 check_has_run(self._function, await result)
-        except Exception:
+        except BaseException as error:
+            if not is_failure(error):
+                raise
             logger.exception("the function of %s has failed", self._description)
             if clock() - started_at < _MAX_RESTART_DELAY_S:
                 delay = self._backoff

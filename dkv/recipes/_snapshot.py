@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from math import isqrt
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
+from dkv._failures import find_exit
 from dkv._missing_attribute import MissingAttribute
 from dkv.client import Event
 from dkv.recipes._base import to_text
@@ -127,11 +128,19 @@ class CacheState(Generic[T]):
 
 
 class DecodeFailure(NamedTuple):
-    """A put whose value is invalid."""
+    """A put whose value is invalid.
+
+    Attributes:
+        key: The text after the prefix.
+        revision: The revision of the put.
+        error: What `decode` raised. Anything but an `Exception` is the cause of a `RuntimeError`.
+        error_name: The name of the type that `decode` raised.
+    """
 
     key: str
     revision: int
     error: Exception
+    error_name: str
 
 
 class _Draft(Generic[T]):
@@ -159,16 +168,31 @@ class _Draft(Generic[T]):
 class StateBuilder(Generic[T]):
     """Builds the state that follows from a batch of watch events.
 
+    Args:
+        state: The state before the batch.
+        prefix: The cache's prefix.
+        decode: The application's function.
+        can_exit: Whether Ctrl-C or `sys.exit` in `decode` can end the program. If not, they are
+            errors of their key, like anything else that it raises.
+
     Attributes:
         failures: The invalid values that were not known before.
     """
 
-    def __init__(self, state: CacheState[T], prefix: bytes, decode: Callable[[bytes], T]) -> None:
+    def __init__(
+        self,
+        state: CacheState[T],
+        prefix: bytes,
+        decode: Callable[[bytes], T],
+        *,
+        can_exit: bool = True,
+    ) -> None:
         self.failures: list[DecodeFailure] = []
         self._values = _Draft(state.values)
         self._errors = _Draft(state.errors)
         self._prefix = prefix
         self._decode = decode
+        self._can_exit = can_exit
         # After a reset, the keys that have not been delivered again. They are deleted only at the
         # end, because a key that returns with an invalid value must keep its last valid one.
         self._vanished: set[str] = set()
@@ -209,15 +233,31 @@ class StateBuilder(Generic[T]):
             return
         try:
             self._values.set(key, CacheEntry(encoded, self._decode(encoded)))
-        except Exception as error:
-            _drop_tracebacks(error)
+        except BaseException as raised:
+            if self._can_exit and find_exit(raised) is not None:
+                raise
+            _drop_tracebacks(raised)
+            error = _as_exception(raised)
             self._errors.set(key, CacheEntry(encoded, error))
-            self.failures.append(DecodeFailure(key, revision, error))
+            self.failures.append(DecodeFailure(key, revision, error, type(raised).__name__))
 
 
-def _drop_tracebacks(error: BaseException | None) -> None:
+def _as_exception(error: BaseException) -> Exception:
+    if isinstance(error, Exception):
+        return error
+    wrapper = RuntimeError(f"`decode` raised {type(error).__name__}")
+    wrapper.__cause__ = error
+    return wrapper
+
+
+def _drop_tracebacks(error: BaseException) -> None:
     """Keep a stored error and its causes from holding on to the builder, and so to older states."""
-    if error is not None and error.__traceback__ is not None:
-        error.__traceback__ = None
-        _drop_tracebacks(error.__cause__)
-        _drop_tracebacks(error.__context__)
+    pending: list[BaseException | None] = [error]
+    seen: set[int] = set()  # Causes can form a cycle.
+    while pending:
+        if (linked := pending.pop()) is not None and id(linked) not in seen:
+            seen.add(id(linked))
+            linked.__traceback__ = None
+            pending += linked.__cause__, linked.__context__
+            if isinstance(linked, BaseExceptionGroup):
+                pending += linked.exceptions

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any, Self
 
 from dkv._errors import Code, Invalid, LeaseLost, LockTimeout, Rejected
+from dkv._failures import find_exit, ungroup_exit
 from dkv._host.process_identity import current_process
 from dkv.client._concurrency.block_slot import Block, BlockSlot
 from dkv.client._engine import calls
@@ -113,8 +114,12 @@ class AsyncPermit(ABC):
         self.lost.set()
         try:
             if self._on_lost is not None:
-                self._on_lost(self)
-        except Exception as error:
+                with ungroup_exit():
+                    self._on_lost(self)
+        except BaseException as error:
+            # The callback is not awaited, so even a `CancelledError` is its own failure.
+            if find_exit(error) is not None:
+                raise
             message = f"the `on_lost` callback of {self._description} has failed"
             loop = asyncio.get_running_loop()
             loop.call_exception_handler({"message": message, "exception": error})

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dkv import _timers, lowlevel
+from dkv._failures import is_failure
 from dkv.client import (
     AsyncClient,
     AsyncElection,
@@ -396,7 +397,9 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         except asyncio.CancelledError:
             logger.error("%s: %s was cancelled", self._description, claim)
             return replace(claim, outcome="interrupted")
-        except Exception as error:
+        except BaseException as error:
+            if not is_failure(error):
+                raise
             logger.exception("%s: %s has failed", self._description, claim)
             return replace(claim, outcome="failed", error=type(error).__name__)
         logger.info("%s: %s has succeeded", self._description, claim)

@@ -9,20 +9,27 @@ from typing import Self, overload
 from dkv.client import Client, Do
 from dkv.lowlevel import BackgroundRunner
 from dkv.recipes._base import Key, check_has_run
-from dkv.recipes._blocking import BackgroundRecipe, get_background, in_thread, undo_on_interrupt
+from dkv.recipes._blocking import (
+    BackgroundRecipe,
+    ThreadRetry,
+    get_background,
+    in_thread,
+    undo_on_interrupt,
+)
 from dkv.recipes._work_queue.claim import Claim
 from dkv.recipes._work_queue.job import AsyncJob, BaseJob
 from dkv.recipes._work_queue.queue import AsyncWorkQueue
-from dkv.recipes._work_queue.worker import AsyncWorker
+from dkv.recipes._work_queue.worker import AsyncWorker, JobSource
 
 
 class Job(BaseJob):
     """A claimed job, returned by `WorkQueue.claim`.
 
     Use it in a `with` block. Unless the block has already ended the claim, leaving it calls `ack`.
-    After an exception, or a failed `ack` or `retry`, it calls `retry` instead. After Ctrl-C, a
-    cancellation or `sys.exit()`, it calls `release`. But an exit with a code other than 0 or None
-    counts as an interruption, as if the process had died.
+    After an `Exception`, or a failed `ack` or `retry`, it calls `retry` instead. After Ctrl-C, a
+    cancellation or `sys.exit()`, it calls `release`, also if they arrive in an exception group. An
+    exit with a code other than 0 or None counts as an interruption, as if the process had died. So
+    does any other `BaseException`, such as `gevent.Timeout`. The error always propagates.
 
     Attributes:
         lost: A `threading.Event` that is set if the claim expires, or if a closing `Worker` stops
@@ -99,10 +106,37 @@ class Worker(BackgroundRecipe[AsyncWorker]):
 class _ThreadWorker(AsyncWorker):
     """A worker whose handlers run on threads."""
 
-    async def _handle(self, job: AsyncJob, _claim: Claim) -> None:
-        # A thread cannot be cancelled. Even after it has lost its claim, it must count towards
-        # `concurrency` until it returns.
-        await self._handler(job)
+    def __init__(
+        self,
+        background: BackgroundRunner,
+        queue: JobSource,
+        handler: Callable[[Job], object],
+        concurrency: int,
+        shutdown_timeout: float,
+    ) -> None:
+        start_thread = in_thread(background, handler)
+        super().__init__(background.kv, queue, start_thread, concurrency, shutdown_timeout)
+        self._background = background
+        self._function = handler
+        self._thread_retry = ThreadRetry(background.kv, self._description)
+
+    async def _handle(self, job: AsyncJob, claim: Claim) -> None:
+        blocking_job = Job(self._background, job)
+        while (call := self._thread_retry.attempt(self._handler, blocking_job)) is None:
+            await self._thread_retry.pause()
+            if self._is_closed or not claim.remaining:
+                await claim.release()
+                return
+        try:
+            # A thread cannot be cancelled. Even after it has lost its claim, it must count towards
+            # `concurrency` until it returns.
+            result = await call
+        except asyncio.CancelledError:
+            blocking_job.lost.set()
+            raise
+        finally:
+            del call  # As in `run_into_future`, this would form a cycle with its error.
+        check_has_run(self._function, result)
 
 
 class WorkQueue:
@@ -258,18 +292,7 @@ class WorkQueue:
             Invalid: `concurrency` or `shutdown_timeout` is out of range.
         """
         background = self._background
-        start_thread = in_thread(background, handler)
-
-        async def handle(claimed: AsyncJob) -> None:
-            job = Job(background, claimed)
-            try:
-                result = await start_thread(job)
-            except asyncio.CancelledError:
-                job.lost.set()
-                raise
-            check_has_run(handler, result)
-
-        inner = _ThreadWorker(
-            background.kv, self._inner._as_source(), handle, concurrency, shutdown_timeout
+        source = self._inner._as_source()
+        return Worker(
+            background, _ThreadWorker(background, source, handler, concurrency, shutdown_timeout)
         )
-        return Worker(background, inner)

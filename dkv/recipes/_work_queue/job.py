@@ -13,6 +13,7 @@ from functools import wraps
 from typing import Any, Self
 
 from dkv import lowlevel
+from dkv._failures import is_orderly_stop
 from dkv.client import (
     AsyncClient,
     Code,
@@ -33,8 +34,10 @@ _TRACKED_METHODS = ("ack", "retry", "release")
 
 def is_tracked_call(result: object) -> bool:
     """Return whether this is a job's coroutine, which its block completes even without `await`."""
-    names = [getattr(AsyncJob, name).__qualname__ for name in _TRACKED_METHODS]
-    return inspect.iscoroutine(result) and result.__qualname__ in names
+    # The coroutine's own name is that of the method, which an application's test may have replaced.
+    return inspect.iscoroutine(result) and result.cr_code.co_qualname.startswith(
+        "AsyncJob._track_calls."
+    )
 
 
 class BaseJob:
@@ -216,7 +219,7 @@ class AsyncJob(BaseJob):
     async def __aexit__(self, _type: object, error: BaseException | None, _trace: object) -> None:
         if isinstance(error, Exception):
             await self.retry()
-        elif isinstance(error, SystemExit) and error.code not in (0, None):
+        elif error is not None and not is_orderly_stop(error):
             # The job may be the cause, and if it were released, it could end processes forever. But
             # so may a signal handler, so this is only an interruption, and not a failure.
             await self._claim.revoke()

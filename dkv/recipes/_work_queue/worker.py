@@ -16,6 +16,7 @@ from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from dkv import _timers, lowlevel
+from dkv._failures import is_failure
 from dkv.client import AsyncClient, Code, Denied, DkvError, Rejected
 from dkv.recipes._base import (
     AsyncBackgroundRecipe,
@@ -143,7 +144,9 @@ class AsyncWorker(AsyncBackgroundRecipe):
             async with job:
                 try:
                     await self._handle(job, claim)
-                except Exception:
+                except BaseException as error:
+                    if not is_failure(error):
+                        raise
                     logger.exception("%r failed", job)
                     await job.retry()
         except DkvError as error:

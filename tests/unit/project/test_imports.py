@@ -15,6 +15,7 @@ TESTS = Path(__file__).parents[2]
 RECIPES = sorted((TESTS.parent / "dkv" / "recipes").rglob("*.py"))
 _UNRELATED_TO_THE_CLIENT = (
     "dkv._errors.",
+    "dkv._failures.",
     "dkv._host.process_identity.",
     "dkv._missing_attribute.",
     "dkv._retry_log.",

@@ -212,30 +212,6 @@ def test_exit_with_an_error_counts_from_the_third_in_a_row(kv: Client) -> None:
     assert (drain(queue), drain(queue.dead_letters)) == (["good"], ["bad"])
 
 
-@pytest.mark.parametrize(
-    ("error", "is_interruption"),
-    [
-        (SystemExit(1), True),
-        (SystemExit(""), True),
-        (SystemExit(0), False),
-        (SystemExit(), False),
-        (KeyboardInterrupt(), False),
-        (asyncio.CancelledError(), False),
-    ],
-    ids=repr,
-)
-async def test_only_an_exit_with_an_error_interrupts_a_job(
-    async_queue: AsyncWorkQueue, error: BaseException, is_interruption: bool
-) -> None:
-    await async_queue.put("first")
-    await async_queue.put("second")
-    with pytest.raises(type(error)):
-        async with await async_queue.claim():
-            raise error
-    async with await async_queue.claim() as job:
-        assert (job.text, job.attempt, job.interrupted) == ("first", 1, is_interruption)
-
-
 def test_attempts_key_keeps_the_format_of_1_0_0(kv: Client, queue: WorkQueue) -> None:
     """It has four bytes, and is the number of failures if they are digits. Otherwise that is 0."""
     queue.put("a")
@@ -577,6 +553,18 @@ async def test_mock_of_a_job_can_be_awaited(method: str) -> None:
     mock = getattr(create_autospec(AsyncJob, instance=True), method)
     await mock()
     mock.assert_awaited_once_with()
+
+
+@pytest.mark.parametrize("method", ["ack", "retry", "release"])
+async def test_mock_of_a_method_fails_no_job(
+    async_queue: AsyncWorkQueue, caplog: pytest.LogCaptureFixture, method: str
+) -> None:
+    jobs: list[AsyncJob] = []
+    await async_queue.put("job")
+    with patch.object(AsyncJob, method):
+        async with async_queue.worker(jobs.append):
+            await async_wait_until(lambda: jobs, "the handler has run")
+    assert "failed" not in caplog.text
 
 
 async def test_closing_worker_finishes_its_jobs_and_claims_no_more(

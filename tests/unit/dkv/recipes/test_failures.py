@@ -1,0 +1,238 @@
+"""No error of the application's code stops a recipe, unless it asks the program to end."""
+
+import asyncio
+import gc
+import logging
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from copy import deepcopy
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from greenlet import GreenletExit
+
+from dkv.client import AsyncClient
+from dkv.recipes import (
+    AsyncCache,
+    AsyncLeaderTask,
+    AsyncReadWriteLock,
+    AsyncScheduledTask,
+    AsyncSemaphore,
+    AsyncWorkQueue,
+    LeaderTask,
+    ScheduledTask,
+    WorkQueue,
+)
+from dkv.recipes._base import invoke
+from dkv.testing import MemoryCluster
+from tests.support.waiting import async_wait_until, wait_until
+from tests.unit.dkv.recipes.either_client import Application, with_either_client
+
+DAY = 86_400
+
+
+class Panic(BaseException):
+    """Like `gevent.Timeout`, or the panic of a Rust extension."""
+
+
+class TrioCancelled(BaseException):
+    """Stands in for `trio.Cancelled`."""
+
+
+def group(*members: BaseException) -> BaseException:
+    return BaseExceptionGroup("tasks", members)
+
+
+# The error, what it does to a job in its `with` block, and what it does in an asyncio recipe: it is
+# a failure, or an exception leaves the event loop. None marks the task's own end.
+RULES = [
+    (ValueError(), "retried", "failure"),
+    (group(ValueError(), group(KeyError())), "retried", "failure"),
+    (KeyboardInterrupt(), "released", KeyboardInterrupt()),
+    (SystemExit(), "released", None),
+    (SystemExit(0), "released", None),
+    (SystemExit(""), "interrupted", None),
+    (SystemExit(3), "interrupted", SystemExit(3)),
+    (asyncio.CancelledError(), "released", None),
+    (GeneratorExit(), "released", None),
+    (group(Panic(), group(KeyboardInterrupt())), "released", KeyboardInterrupt()),
+    (group(ValueError(), SystemExit(0)), "released", SystemExit(0)),
+    (group(GreenletExit(), group(SystemExit(3))), "interrupted", SystemExit(3)),
+    (GreenletExit(), "released", "failure"),
+    (TrioCancelled(), "released", "failure"),
+    (group(asyncio.CancelledError(), group(TrioCancelled())), "released", "failure"),
+    (group(asyncio.CancelledError(), ValueError()), "interrupted", "failure"),
+    (Panic(), "interrupted", "failure"),
+]
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryCluster]:
+    monkeypatch.setitem(sys.modules, "trio", SimpleNamespace(Cancelled=TrioCancelled))
+    with MemoryCluster() as cluster:
+        yield cluster
+
+
+def raiser(error: BaseException) -> Callable[..., None]:
+    def fail(*_arguments: object) -> None:
+        raise error
+
+    return fail
+
+
+async def fail_in_worker(kv: AsyncClient, _cluster: MemoryCluster, fail: Any) -> None:
+    queue = AsyncWorkQueue(kv, "worker", max_attempts=2, retry_delay=0)
+    await queue.put("job")
+    async with queue.worker(fail):
+        while not await queue.dead_letters.count():
+            pass
+
+
+async def fail_in_scheduled_task(kv: AsyncClient, cluster: MemoryCluster, fail: Any) -> None:
+    async with AsyncScheduledTask(kv, "task", fail, every=DAY, max_attempts=2, retry_delay=0):
+        cluster.advance(DAY)
+        while (await kv.get("task")).json().get("last_run", {}).get("attempt") != 2:
+            pass
+
+
+async def fail_in_leader_task(kv: AsyncClient, _cluster: MemoryCluster, fail: Any) -> None:
+    calls = []
+    async with AsyncLeaderTask(kv, "leader", lambda _: fail(calls.append(1)), restart_delay=0.001):
+        await async_wait_until(lambda: len(calls) > 1, "the function runs again")
+
+
+@pytest.mark.parametrize(("error", "in_block", "in_recipe"), RULES, ids=[repr(r[0]) for r in RULES])
+def test_rules(
+    cluster: MemoryCluster,
+    caplog: pytest.LogCaptureFixture,
+    error: BaseException,
+    in_block: str,
+    in_recipe: BaseException | str | None,
+) -> None:
+    error = deepcopy(error)
+    queue = WorkQueue(cluster.client(), "block", retry_delay=0)
+    queue.put("job")
+    with pytest.raises(type(error)) as raised, queue.claim():
+        raise error
+    assert raised.value is error
+    with queue.claim() as job:
+        outcomes = {"retried": (2, False), "released": (1, False), "interrupted": (1, True)}
+        assert (job.attempt, job.interrupted) == outcomes[in_block]
+
+    async def run(scenario: Any) -> None:
+        async with cluster.async_client() as kv, asyncio.timeout(20):
+            await scenario(kv, cluster, raiser(error))
+
+    for scenario in fail_in_worker, fail_in_scheduled_task, fail_in_leader_task:
+        caplog.clear()
+        if in_recipe == "failure":
+            asyncio.run(run(scenario))
+            assert error in [record.exc_info[1] for record in caplog.records if record.exc_info]
+        elif in_recipe is not None:
+            with pytest.raises(type(in_recipe)) as raised:
+                asyncio.run(run(scenario))
+            assert raised.value.args == in_recipe.args
+    if isinstance(in_recipe, SystemExit):
+        with WorkQueue(cluster.client(), "worker").claim() as job:
+            assert (job.attempt, job.interrupted) == (1, True)
+
+
+@with_either_client
+async def test_any_failure_of_decode_is_an_error_of_its_key(app: Application) -> None:
+    def decode(value: bytes) -> None:
+        try:
+            raise errors[int(value)]
+        except Panic as panic:
+            raise group(panic) from None
+
+    errors = [GreenletExit(), asyncio.CancelledError(), GeneratorExit(), Panic()]
+    if not app.is_async:
+        errors += [SystemExit(1), group(SystemExit())]
+    reported: dict[str, Exception] = {}
+    cache = await app.start("Cache", "app/", decode=decode, on_error=reported.__setitem__)
+    for number in range(len(errors)):
+        app.admin.put(f"app/{number}", str(number))
+    await invoke(cache.sync)
+    assert cache.errors == reported
+    assert [type(error) for error in reported.values()] == len(errors) * [RuntimeError]
+    assert reported["0"].__cause__ is errors[0]
+    assert "(GreenletExit); store a valid value" in app.log.text
+    causes = [error.__cause__ for error in reported.values()]
+    assert not any(error.__traceback__ for error in [*reported.values(), *causes, *errors])
+
+
+@pytest.mark.parametrize("argument", ["decode", "on_change"])
+def test_exit_in_a_group_leaves_an_asyncio_cache(cluster: MemoryCluster, argument: str) -> None:
+    async def run() -> None:
+        async with cluster.async_client() as kv:
+            await kv.put("app/a", "")
+            await AsyncCache(kv, "app/", **{argument: raiser(group(SystemExit(3)))}).start()
+
+    with pytest.raises(SystemExit, match="3"):
+        asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        lambda kv, on_lost: AsyncSemaphore(kv, "a", 1, on_lost=on_lost),
+        lambda kv, on_lost: AsyncReadWriteLock(kv, "a", on_lost=on_lost).write(),
+    ],
+    ids=["semaphore", "read-write lock"],
+)
+@pytest.mark.parametrize("error_type", [Panic, asyncio.CancelledError])
+def test_lease_is_revoked_after_any_failure_of_on_lost(
+    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, create: Any, error_type: type
+) -> None:
+    async def run() -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _loop, what: reports.append(what))
+        async with cluster.async_client() as kv:
+            await create(kv, raiser(error_type())).acquire()
+            (item,) = admin.list("a/")
+            await kv.delete(item.key)
+            await async_wait_until(lambda: not admin.lease_info(item.lease), "it is revoked")
+
+    monkeypatch.setattr("dkv.recipes._permit._WATCH_DELAY_S", 0)
+    admin = cluster.client()
+    reports: list[dict[str, Any]] = []
+    asyncio.run(run())
+    assert [type(report["exception"]) for report in reports] == [error_type]
+
+
+@pytest.mark.parametrize("recipe", ["worker", "scheduled task", "leader task"])
+@pytest.mark.parametrize("error_type", [ValueError, Panic])
+def test_failed_call_is_freed_without_the_cycle_collector(
+    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, recipe: str, error_type: type
+) -> None:
+    def fail(_argument: object) -> None:
+        variable: set[object] = set()
+        variables.append(weakref.ref(variable))
+        raise error_type
+
+    def report(record: logging.LogRecord) -> bool:
+        if record.exc_info:
+            # Error trackers show the variables, so clearing the frames is no remedy.
+            were_alive.append(variables[0]() is not None)
+        return False  # pytest's handlers would keep the record.
+
+    variables: list[weakref.ref[set[object]]] = []
+    were_alive: list[bool] = []
+    monkeypatch.setattr(logging.getLogger("dkv.recipes"), "filters", [report])
+    kv = cluster.client()
+    queue = WorkQueue(kv, "queue", max_attempts=1)
+    queue.put("job")
+    recipes = {
+        "worker": queue.worker(fail),
+        "scheduled task": ScheduledTask(kv, "task", fail, every=DAY),
+        "leader task": LeaderTask(kv, "leader", fail, restart_delay=DAY),
+    }
+    gc.disable()
+    try:
+        with recipes[recipe]:
+            cluster.advance(DAY)
+            wait_until(lambda: were_alive and variables[0]() is None, "the variable is freed")
+    finally:
+        gc.enable()
+    assert were_alive[0]
