@@ -108,7 +108,8 @@ class PasswordChecker:
 
     Whoever joins a check can tell by the timing, and so has tested a guess without any hashing.
     Therefore only the two latest checks of a host, name and hash can be joined. Each wrong guess
-    displaces one for good, even if it is then cancelled, so a login exposes itself to two guesses.
+    displaces one for good, even if it is then cancelled. So a login exposes itself to at most four
+    guesses: the two before it, which it may join, and the two after it.
     """
 
     def __init__(self) -> None:
