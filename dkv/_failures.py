@@ -6,7 +6,9 @@ docs/reference/guarantees.md.
 """
 
 import asyncio
+import inspect
 import sys
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -31,9 +33,21 @@ def ungroup_exit() -> Iterator[None]:
     try:
         yield
     except BaseExceptionGroup as group:
-        if (member := find_exit(group)) is None:
+        if (member := find_exit(group)) is None or _has_stopped_the_loop(member):
             raise
         raise member from None
+
+
+def _has_stopped_the_loop(error: BaseException) -> bool:
+    """Return whether `asyncio.run` has got this error, and is now cancelling the remaining tasks.
+
+    An exit in one of anyio's child tasks gets there before its group does. Raising it again would
+    stop the loop a second time, and so cut short the cleanup of all tasks.
+    """
+    task, trace = asyncio.current_task(), error.__traceback__
+    if task is None or not task.cancelling() or trace is None:
+        return False
+    return any(frame is trace.tb_frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
 
 
 def is_failure(error: BaseException) -> bool:

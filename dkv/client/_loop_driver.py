@@ -114,6 +114,9 @@ class LoopDriver:
             if future.get_loop() is self.loop:
                 self.cancel_call(call)
             raise
+        finally:
+            # An error's traceback holds this frame. A cycle would keep its callers' frames alive.
+            del call, future
 
     def _trace(self, spans: "Spans", call: Call, future: asyncio.Future[CallResult]) -> None:
         """Start a span that ends when the call completes or is cancelled."""

@@ -582,15 +582,21 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         await self._decode_events(builder, events)
         state, change = builder.finish(events[-1].store_revision)
         has_changed = self._state is None or bool(change.updated or change.deleted)
+        previous = self._state, self._cursor, self._change_count
         self._state = state
         self._cursor = cursor
         self._has_lost_writes = False
         self._change_count += has_changed
         self._notify()
-        for failure in builder.failures:
-            await self._report_failure(failure)
-        if has_changed:
-            await self._call_back("on_change", self._on_change, change)
+        try:
+            for failure in builder.failures:
+                await self._report_failure(failure)
+            if has_changed:
+                await self._call_back("on_change", self._on_change, change)
+        except RuntimeError:
+            if not self._is_ready:  # `start` got no thread. Its next call must report this batch.
+                self._state, self._cursor, self._change_count = previous
+            raise
         return True
 
     async def _decode_events(self, builder: StateBuilder[T], events: list[Event]) -> None:

@@ -172,8 +172,8 @@ class StateBuilder(Generic[T]):
         state: The state before the batch.
         prefix: The cache's prefix.
         decode: The application's function.
-        can_exit: Whether Ctrl-C or `sys.exit` in `decode` can end the program. If not, they are
-            errors of their key, like anything else that it raises.
+        can_exit: Whether `sys.exit` in `decode` can end the program. If not, it is an error of its
+            key, like anything else but Ctrl-C, which says nothing about the value.
 
     Attributes:
         failures: The invalid values that were not known before.
@@ -234,7 +234,8 @@ class StateBuilder(Generic[T]):
         try:
             self._values.set(key, CacheEntry(encoded, self._decode(encoded)))
         except BaseException as raised:
-            if self._can_exit and find_exit(raised) is not None:
+            exit_ = find_exit(raised)
+            if isinstance(exit_, KeyboardInterrupt) or (exit_ is not None and self._can_exit):
                 raise
             _drop_tracebacks(raised)
             error = _as_exception(raised)
@@ -257,7 +258,7 @@ def _drop_tracebacks(error: BaseException) -> None:
     while pending:
         if (linked := pending.pop()) is not None and id(linked) not in seen:
             seen.add(id(linked))
-            linked.__traceback__ = None
+            BaseException.with_traceback(linked, None)  # A frozen dataclass forbids assignment.
             pending += linked.__cause__, linked.__context__
             if isinstance(linked, BaseExceptionGroup):
                 pending += linked.exceptions

@@ -278,7 +278,11 @@ class _Job(Generic[T]):
 
     def result(self) -> T:
         if not self._results:
-            raise self._error or closed_error()
+            try:
+                raise self._error or closed_error()
+            finally:
+                # Its traceback holds this job. A cycle would keep the callers' variables alive.
+                self._error = None
         return self._results[0]
 
     # -- on the loop's thread --------------------------------------------------------------------

@@ -107,7 +107,11 @@ class SharedEngine:
             raise
         outcome = outcomes[0]
         if isinstance(outcome, RequestError):
-            raise outcome
+            try:
+                raise outcome
+            finally:
+                # Its traceback holds this frame. A cycle would keep the callers' variables alive.
+                del outcome, outcomes[:]
         assert outcome is not None
         return outcome
 

@@ -27,9 +27,10 @@ class Job(BaseJob):
 
     Use it in a `with` block. Unless the block has already ended the claim, leaving it calls `ack`.
     After an `Exception`, or a failed `ack` or `retry`, it calls `retry` instead. After Ctrl-C, a
-    cancellation or `sys.exit()`, it calls `release`, also if they arrive in an exception group. An
-    exit with a code other than 0 or None counts as an interruption, as if the process had died. So
-    does any other `BaseException`, such as `gevent.Timeout`. The error always propagates.
+    cancellation, `GeneratorExit` or `sys.exit()`, it calls `release`, also if they arrive in an
+    exception group. An exit with a code other than 0 or None counts as an interruption, as if the
+    process had died. So does any other `BaseException`, such as `gevent.Timeout`. The error always
+    propagates.
 
     Attributes:
         lost: A `threading.Event` that is set if the claim expires, or if a closing `Worker` stops

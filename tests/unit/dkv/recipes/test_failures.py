@@ -7,9 +7,11 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator
 from copy import deepcopy
+from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 
+import anyio
 import pytest
 from greenlet import GreenletExit
 
@@ -21,6 +23,7 @@ from dkv.recipes import (
     AsyncScheduledTask,
     AsyncSemaphore,
     AsyncWorkQueue,
+    Cache,
     LeaderTask,
     ScheduledTask,
     WorkQueue,
@@ -46,14 +49,14 @@ def group(*members: BaseException) -> BaseException:
 
 
 # The error, what it does to a job in its `with` block, and what it does in an asyncio recipe: it is
-# a failure, or an exception leaves the event loop. None marks the task's own end.
+# a failure, or an exception leaves the event loop. None marks the end of that task alone.
 RULES = [
     (ValueError(), "retried", "failure"),
     (group(ValueError(), group(KeyError())), "retried", "failure"),
     (KeyboardInterrupt(), "released", KeyboardInterrupt()),
-    (SystemExit(), "released", None),
-    (SystemExit(0), "released", None),
-    (SystemExit(""), "interrupted", None),
+    (SystemExit(), "released", SystemExit()),
+    (SystemExit(0), "released", SystemExit(0)),
+    (SystemExit(""), "interrupted", SystemExit("")),
     (SystemExit(3), "interrupted", SystemExit(3)),
     (asyncio.CancelledError(), "released", None),
     (GeneratorExit(), "released", None),
@@ -139,6 +142,46 @@ def test_rules(
             assert (job.attempt, job.interrupted) == (1, True)
 
 
+@pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt()], ids=repr)
+def test_exit_of_anyios_child_task_lets_the_loop_clean_up(
+    cluster: MemoryCluster, error: BaseException
+) -> None:
+    async def stop() -> None:
+        raise error
+
+    async def lead(_leadership: object) -> None:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(stop)
+
+    async def run() -> None:
+        async with cluster.async_client() as kv, AsyncLeaderTask(kv, "leader", lead):
+            await asyncio.Event().wait()
+
+    with pytest.raises(type(error)):
+        asyncio.run(run())
+    assert not list(cluster.client().list("leader"))
+
+
+def test_exit_in_a_group_stops_the_loop_from_a_cancelled_call(cluster: MemoryCluster) -> None:
+    async def lead(_leadership: object) -> None:
+        try:
+            try:
+                has_started.set()
+                await asyncio.Event().wait()
+            finally:
+                sys.exit(3)
+        except SystemExit as error:
+            raise group(error) from None
+
+    async def run() -> None:
+        async with cluster.async_client() as kv, AsyncLeaderTask(kv, "leader", lead):
+            await has_started.wait()
+
+    has_started = asyncio.Event()
+    with pytest.raises(SystemExit, match="3"):
+        asyncio.run(run())
+
+
 @with_either_client
 async def test_any_failure_of_decode_is_an_error_of_its_key(app: Application) -> None:
     def decode(value: bytes) -> None:
@@ -161,6 +204,24 @@ async def test_any_failure_of_decode_is_an_error_of_its_key(app: Application) ->
     assert "(GreenletExit); store a valid value" in app.log.text
     causes = [error.__cause__ for error in reported.values()]
     assert not any(error.__traceback__ for error in [*reported.values(), *causes, *errors])
+
+
+def test_ctrl_c_in_decode_does_not_make_a_value_invalid(cluster: MemoryCluster) -> None:
+    kv = cluster.client()
+    kv.put("app/a", "")
+    with pytest.raises(RuntimeError, match="KeyboardInterrupt"):
+        Cache(kv, "app/", decode=raiser(KeyboardInterrupt())).start()
+
+
+def test_error_of_decode_may_be_immutable(cluster: MemoryCluster) -> None:
+    @dataclass(frozen=True)
+    class FrozenError(Exception):
+        pass
+
+    kv = cluster.client()
+    kv.put("app/a", "")
+    with Cache(kv, "app/", decode=raiser(FrozenError())) as cache:
+        assert cache.errors["a"].__traceback__ is None
 
 
 @pytest.mark.parametrize("argument", ["decode", "on_change"])
@@ -202,14 +263,18 @@ def test_lease_is_revoked_after_any_failure_of_on_lost(
 
 
 @pytest.mark.parametrize("recipe", ["worker", "scheduled task", "leader task"])
-@pytest.mark.parametrize("error_type", [ValueError, Panic])
+@pytest.mark.parametrize("cause", ["exception", "panic", "request", "background request"])
 def test_failed_call_is_freed_without_the_cycle_collector(
-    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, recipe: str, error_type: type
+    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, recipe: str, cause: str
 ) -> None:
     def fail(_argument: object) -> None:
         variable: set[object] = set()
         variables.append(weakref.ref(variable))
-        raise error_type
+        if cause == "request":
+            kv.put("key", "", lease=404)
+        elif cause == "background request":
+            queue.put(bytes(3_000_000))
+        raise Panic if cause == "panic" else ValueError
 
     def report(record: logging.LogRecord) -> bool:
         if record.exc_info:

@@ -76,7 +76,7 @@ def test_start_of_a_cache_raises_unless_it_does_not_wait(kv: Client, has_keys: b
     with refused_threads() as start:
         with pytest.raises(RuntimeError, match=SHORTAGE):
             cache.start()
-        cache = Cache(kv, "app/", on_change=on_change).start(wait=False)
+        cache.start(wait=False)
         wait_for_retries(start)
     with cache:
         cache.sync()
