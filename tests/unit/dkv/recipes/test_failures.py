@@ -5,7 +5,8 @@ import gc
 import logging
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -85,6 +86,13 @@ def raiser(error: BaseException) -> Callable[..., None]:
     return fail
 
 
+def run_until_exit(main: Coroutine[Any, Any, None]) -> None:
+    with asyncio.Runner() as runner:
+        # asyncio logs the task that has exited once it is collected, which may be in another test.
+        runner.get_loop().set_exception_handler(lambda _loop, _context: None)
+        runner.run(main)
+
+
 async def fail_in_worker(kv: AsyncClient, _cluster: MemoryCluster, fail: Any) -> None:
     queue = AsyncWorkQueue(kv, "worker", max_attempts=2, retry_delay=0)
     await queue.put("job")
@@ -135,7 +143,7 @@ def test_rules(
             assert error in [record.exc_info[1] for record in caplog.records if record.exc_info]
         elif in_recipe is not None:
             with pytest.raises(type(in_recipe)) as raised:
-                asyncio.run(run(scenario))
+                run_until_exit(run(scenario))
             assert raised.value.args == in_recipe.args
     if isinstance(in_recipe, SystemExit):
         with WorkQueue(cluster.client(), "worker").claim() as job:
@@ -146,20 +154,27 @@ def test_rules(
 def test_exit_of_anyios_child_task_lets_the_loop_clean_up(
     cluster: MemoryCluster, error: BaseException
 ) -> None:
+    leader_calls: list[Any] = []
+    cleaned_up = asyncio.Event()
+
     async def stop() -> None:
         raise error
 
     async def lead(_leadership: object) -> None:
+        leader_calls.append(asyncio.current_task())
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(stop)
 
     async def run() -> None:
-        async with cluster.async_client() as kv, AsyncLeaderTask(kv, "leader", lead):
-            await asyncio.Event().wait()
+        with suppress(asyncio.CancelledError):
+            async with cluster.async_client() as kv, AsyncLeaderTask(kv, "leader", lead):
+                await asyncio.Event().wait()
+        await asyncio.wait(leader_calls)
+        cleaned_up.set()
 
     with pytest.raises(type(error)):
-        asyncio.run(run())
-    assert not list(cluster.client().list("leader"))
+        run_until_exit(run())
+    assert cleaned_up.is_set()
 
 
 def test_exit_in_a_group_stops_the_loop_from_a_cancelled_call(cluster: MemoryCluster) -> None:
@@ -179,7 +194,7 @@ def test_exit_in_a_group_stops_the_loop_from_a_cancelled_call(cluster: MemoryClu
 
     has_started = asyncio.Event()
     with pytest.raises(SystemExit, match="3"):
-        asyncio.run(run())
+        run_until_exit(run())
 
 
 @with_either_client
@@ -232,7 +247,7 @@ def test_exit_in_a_group_leaves_an_asyncio_cache(cluster: MemoryCluster, argumen
             await AsyncCache(kv, "app/", **{argument: raiser(group(SystemExit(3)))}).start()
 
     with pytest.raises(SystemExit, match="3"):
-        asyncio.run(run())
+        run_until_exit(run())
 
 
 @pytest.mark.parametrize(
