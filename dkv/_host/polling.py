@@ -108,14 +108,22 @@ else:
     # A test may replace the functions of `os` with a fake file system, whose pipes `poll` ignores.
     import posix
 
+    class _Descriptors(tuple[int, ...]):
+        """File descriptors that are closed when this is freed.
+
+        Their owner must not have a `__del__` for that. It would run before weak references to the
+        owner are cleared, so another thread could still write to a closed or reused descriptor.
+        """
+
+        def __del__(self) -> None:
+            for descriptor in self:
+                posix.close(descriptor)
+
     class WakePipe:
         """A self-pipe with which other threads interrupt a thread that polls `descriptor`."""
 
-        # The default lets `__del__` run even if `__init__` was interrupted.
-        _descriptors: tuple[int, ...] = ()
-
         def __init__(self) -> None:
-            self._descriptors = posix.pipe()
+            self._descriptors = _Descriptors(posix.pipe())
             self.descriptor, self._write_descriptor = self._descriptors
             for descriptor in self._descriptors:
                 posix.set_blocking(descriptor, False)
@@ -130,10 +138,6 @@ else:
             """Discard pending wakeups."""
             with suppress(BlockingIOError):
                 posix.read(self.descriptor, 4_096)
-
-        def __del__(self) -> None:
-            for descriptor in self._descriptors:
-                posix.close(descriptor)
 
     def create_poll(poll_function: Callable[[], Poll]) -> Poll:
         """Return an empty `Poll` that uses the given `POLL_FUNCTION`."""
