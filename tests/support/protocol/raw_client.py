@@ -19,6 +19,7 @@ from dkv._protocol.ops import operation
 from dkv._security.identity import Identity
 from dkv._security.secrets import CurvePair
 from dkv_services.certs.writing import generate_curve_pair
+from tests.support.waiting import wait_until
 
 Error = dict[str, Any]
 
@@ -129,6 +130,19 @@ class RawConnection:
         )
         self.send_frames(msgpack.packb((PROTOCOL_VERSION, message_id, *header, ops)))
         return self.receive(message_id, len(ops) or 1)
+
+    def send_when_ready(self, op: Any) -> RawResponse:
+        """Send one operation until the answer is not `not_ready`, as the protocol advises.
+
+        A node that has just been upgraded may serve reads before it is sure of the feature level.
+        """
+
+        def final_response() -> RawResponse | None:
+            response = self.send(op)
+            error = response.message_error or response.errors.get(0, {})
+            return None if error.get("code") == "not_ready" else response
+
+        return wait_until(final_response, "the node is ready", timeout_s=self.timeout_s)
 
     def receive(self, message_id: int, count: int) -> RawResponse:
         """Wait for the replies to a message with `count` operations."""

@@ -218,7 +218,7 @@ class Project:
             # The trust file may list several server keys. Find the one that this node uses.
             client.find_server_key()
             with client.connect() as connection:
-                return connection.send(op)
+                return connection.send_when_ready(op)
 
     def wait_ready(self, *nodes: str) -> None:
         """Wait until each node (default: the initial members) serves a linearizable read."""

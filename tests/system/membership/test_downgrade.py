@@ -166,7 +166,7 @@ def supports_new_features(cluster: Cluster) -> bool:
     with closing(RawClient(cluster.endpoints("n2")[0], identity, WAIT_TIMEOUT_S)) as client:
         client.find_server_key()
         with client.connect() as connection:
-            responses = [connection.send(op) for op in ops]
+            responses = [connection.send_when_ready(op) for op in ops]
     errors = [response.message_error or response.errors.get(0) for response in responses]
     assert {error["code"] for error in errors if error} <= {"unsupported"}
     return not all(errors)
