@@ -4,9 +4,10 @@
 """
 
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from itertools import chain, count, cycle, product, repeat
 
@@ -47,11 +48,12 @@ _WATCH_DEADLINE_S = 600  # The victim's watch must outlast the whole flood.
 
 
 class EtcdVictim:
-    """A user of the etcd port that holds a lock and watches a key."""
+    """A user of the etcd port that holds a lock and watches a key, until `stack` is closed."""
 
-    def __init__(self, etcd: GrpcClient, ttl_s: int) -> None:
+    def __init__(self, etcd: GrpcClient, ttl_s: int, stack: ExitStack) -> None:
         self._etcd = etcd
         self._ttl_s = ttl_s
+        self._stack = stack
         self._key = VICTIM_PREFIX + b"etcd/watched"
         self._lease = 0
         self._lock_key = b""
@@ -60,23 +62,28 @@ class EtcdVictim:
         )
         assert "canceled" not in next(self._watch)
 
-    def assert_progress(self) -> None:
-        """Complete renewals, a write and its event, and check the lock."""
-        if not self._lease:  # Nothing would have renewed it while the flood was starting.
+    def complete_calls(self) -> int:
+        """Complete renewals and a write, check the lock, and return the write's revision."""
+        if not self._lease:  # Earlier renewals would count as arrivals of the flood.
             self._lease = self._etcd("Lease.LeaseGrant", TTL=self._ttl_s)["ID"]
+            self._stack.enter_context(self._renewing())
             name = VICTIM_PREFIX + b"etcd/lock"
             self._lock_key = self._etcd("Lock.Lock", name=name, lease=self._lease)["key"]
         with self._etcd.stream("Lease.LeaseKeepAlive", TIMEOUT_S) as renewals:
             for _ in range(_RENEWALS):
                 renewals.send(ID=self._lease)
-            revision = self._etcd("KV.Put", key=self._key)["header"]["revision"]
-            assert next(self._watch)["events"][0]["kv"]["mod_revision"] == revision
+            revision: int = self._etcd("KV.Put", key=self._key)["header"]["revision"]
             for _ in range(_RENEWALS):
                 assert next(renewals).get("TTL") == self._ttl_s
         assert self._etcd("KV.Range", key=self._lock_key).get("count") == 1
+        return revision
+
+    def receive_event(self, revision: int) -> None:
+        """Wait for the watch's next event, which must be that of `revision`."""
+        assert next(self._watch)["events"][0]["kv"]["mod_revision"] == revision
 
     @contextmanager
-    def renewing(self) -> Iterator[None]:
+    def _renewing(self) -> Iterator[None]:
         """Renew the lease three times per TTL during the block, as etcd's clients do."""
         stop = threading.Event()
 
@@ -120,14 +127,18 @@ def assert_harmless(
         with node.etcd.tls_grpc(token=node.etcd.log_in(ADMIN)) as etcd:
             assert ADMIN in etcd("Auth.UserList")["users"]
 
-    with node.etcd.tls_grpc(node.etcd.pair(VICTIM)) as etcd:
-        victim = EtcdVictim(etcd, choose_ttl_s(duration_s))
+    ttl_s = choose_ttl_s(duration_s)
+    with node.etcd.tls_grpc(node.etcd.pair(VICTIM)) as etcd, ExitStack() as stack:
+        victim = EtcdVictim(etcd, ttl_s, stack)
 
         def check() -> None:
-            victim.assert_progress()
-            # The admin's handshakes queue behind the flood's, which can take longer than the TTL.
-            with victim.renewing():
-                assert_admin_connects()
+            end_s = time.monotonic() + ttl_s
+            revision = victim.complete_calls()
+            assert time.monotonic() < end_s, "small calls have taken longer than the TTL"
+            victim.receive_event(revision)
+            # An event may take longer only if a user keeps the memory full (docs/security.md).
+            assert time.monotonic() < end_s or "a watch has waited" in node.read_log("n1")
+            assert_admin_connects()
 
         assert_isolated(node, attack, arrivals, check, duration_s=duration_s)
 
