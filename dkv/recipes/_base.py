@@ -44,6 +44,18 @@ _NO_SPACE_DELAY_S = 0.5
 _REJECTED_DELAY_S = 5.0
 
 
+class LoggedFailure(Exception):
+    """Stands in for the error of a blocking function, whose own thread has logged and freed it.
+
+    Attributes:
+        type_name: The name of that error's type.
+    """
+
+    def __init__(self, type_name: str) -> None:
+        super().__init__(type_name)
+        self.type_name = type_name
+
+
 class RetryPause(RetryLog):
     """Paces the retries of one action, and logs the causes that persist.
 

@@ -2,12 +2,16 @@
 
 import asyncio
 import inspect
+import sys
+import traceback
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Generic, Self, TypeVar
 
 from dkv import _timers, lowlevel
+from dkv._host.process_identity import current_process
 from dkv._retry_log import RetryLog
 from dkv.client import AsyncClient, Client, DkvError, Rejected
 from dkv.lowlevel import BackgroundRunner
@@ -15,6 +19,7 @@ from dkv.recipes._base import RETRY_DELAY_S, AsyncBackgroundRecipe, logger
 
 T = TypeVar("T")
 InnerT = TypeVar("InnerT", bound=AsyncBackgroundRecipe)
+LogFailure = Callable[[Exception], object]
 
 
 def get_background(kv: object, recipe: object) -> BackgroundRunner:
@@ -55,29 +60,79 @@ def require_plain_function(function: object) -> None:
         )
 
 
-def in_thread(
-    background: BackgroundRunner, function: Callable[..., T]
-) -> Callable[..., asyncio.Future[T]]:
-    """Wrap application code so that it cannot block the thread that renews leases.
+class ThreadStarter:
+    """Runs application code so that it cannot block the thread that renews leases.
 
-    Call this on the application's thread, and the result on the background thread.
+    Freeing a function's result or error runs application code too, such as the `finally` block of a
+    half-read generator. So both stay on the function's thread, which also logs the error.
 
-    Returns:
-        A function that starts `function` on a new daemon thread (or greenlet), and returns a future
-        of its result. Cancelling the future does not stop the thread.
+    Create this on the application's thread, and use it on the background thread.
 
-    Raises:
-        TypeError: `function` is not a plain function.
+    Args:
+        background: The client's runner.
     """
-    require_plain_function(function)
-    start_callback = background.callback_starter(daemon=True)
 
-    def start(*args: object) -> asyncio.Future[T]:
-        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        start_callback(partial(run_into_future, partial(function, *args), future))
+    def __init__(self, background: BackgroundRunner) -> None:
+        self._start_callback = background.callback_starter(daemon=True)
+
+    def start(
+        self, function: Callable[[], object], log_failure: LogFailure
+    ) -> asyncio.Future[str | None]:
+        """Call a function on a new daemon thread, or under gevent in a new greenlet.
+
+        Args:
+            function: The function.
+            log_failure: Called on the same thread with the function's error, unless the call has
+                been abandoned, or is the copy in a forked child.
+
+        Returns:
+            A future of the name of the error's type, or of None if the function has returned. It
+            is done once the result or error has been freed. Cancelling it abandons the call, but
+            does not stop the thread.
+
+        Raises:
+            RuntimeError: No thread can be started.
+        """
+        future: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
+        owner_process = current_process()
+
+        def log_unless_abandoned(error: Exception) -> None:
+            if not future.done() and owner_process == current_process():
+                log_failure(error)
+
+        def run() -> str | None:
+            # Resolving the future takes the current context's variables to the event loop, and
+            # Sentry keeps its last error in one. The traceback keeps this frame, so naming the
+            # context here would form a cycle.
+            return copy_context().run(_call_and_log, function, log_unless_abandoned)
+
+        self._start_callback(partial(run_into_future, run, future))
         return future
 
-    return start
+
+def _call_and_log(function: Callable[[], object], log_failure: LogFailure) -> str | None:
+    try:
+        function()
+    except BaseException:
+        # This frame is in the error's traceback, so the error gets no name here. A log handler
+        # that reads `f_locals`, as Sentry's does, would keep that reference beyond this block.
+        return _log_current_error(log_failure)
+    return None
+
+
+def _log_current_error(log_failure: LogFailure) -> str:
+    """Log the error that is being handled, and return the name of its type."""
+    raised = sys.exception()
+    assert raised is not None
+    error = _as_ordinary_error(raised)
+    try:
+        log_failure(error)
+    except BaseException:
+        # As the context of this error, the function's would leave the thread with it. It is not
+        # printed either, because its message may quote a value.
+        with suppress(BaseException):
+            traceback.print_exc(chain=False)
+    return type(error).__name__
 
 
 class ThreadRetry:
@@ -97,7 +152,7 @@ class ThreadRetry:
         """Try to start a call.
 
         Args:
-            start: Starts the call without waiting for it, like the result of `in_thread`.
+            start: Starts the call without waiting for it, like `ThreadStarter.start`.
             *args: Its arguments.
 
         Returns:

@@ -32,6 +32,7 @@ from collections.abc import (
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Self, overload
 
 from dkv import lowlevel
@@ -62,9 +63,10 @@ from dkv.recipes._base import (
 )
 from dkv.recipes._blocking import (
     BackgroundRecipe,
+    LogFailure,
     ThreadRetry,
+    ThreadStarter,
     get_background,
-    in_thread,
     require_plain_function,
 )
 from dkv.recipes._snapshot import (
@@ -123,10 +125,10 @@ def _is_in_event_loop() -> bool:
     return True
 
 
-def _run_callback(callback: Callable[..., object], *args: object) -> object:
+def _run_callback(callback: Callable[[], object]) -> None:
     """Call application code on a new thread, whose reads must not wait for the cache."""
     _callback_process.set(current_process())
-    return callback(*args)
+    callback()
 
 
 @dataclass(frozen=True)
@@ -286,8 +288,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         self._on_stale = on_stale
         self._stale_after = stale_after
         self._pause = RetryPause(kv, f"update the {self._description}")
-        # Runs application code. The blocking cache replaces it with a call on another thread.
-        self._invoke: Callable[..., Awaitable[Any]] = invoke
+        self._threads: ThreadStarter | None = None
         self._thread_retry = ThreadRetry(kv, self._description)
         self._state: CacheState[T] | None = None
         self._change_count = 0
@@ -305,6 +306,10 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         self._is_resumed = False
         # From that use until the cache is current, or has taken too long.
         self._is_catching_up = False
+
+    def _use_threads(self, threads: ThreadStarter) -> None:
+        """Run `decode` and the callbacks on other threads, for a blocking cache."""
+        self._threads = threads
 
     @property
     def running(self) -> bool:
@@ -575,7 +580,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             return False
         cursor = watch.cursor
         builder = StateBuilder(
-            self._state or CacheState(), self._prefix, self._decode, can_exit=self._invoke is invoke
+            self._state or CacheState(), self._prefix, self._decode, can_exit=self._threads is None
         )
         if not self._cursor:
             builder.add([Event("reset")])
@@ -602,16 +607,24 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     async def _decode_events(self, builder: StateBuilder[T], events: list[Event]) -> None:
         changes = [event for event in events if event.kind != "progress"]
         for start in range(0, len(changes), _CHUNK_EVENTS):
-            await (await self._start_call(builder.add, changes[start : start + _CHUNK_EVENTS]))
+            chunk = changes[start : start + _CHUNK_EVENTS]
+            if self._threads is None:
+                await invoke(builder.add, chunk)
+            else:
+                # The builder keeps the errors of `decode`. What it raises must stop the cache.
+                errors: list[Exception] = []
+                await self._call_in_thread(partial(builder.add, chunk), errors.append)
+                if errors:
+                    raise errors.pop()
             await asyncio.sleep(0)
 
-    async def _start_call(self, function: Callable[..., object], *args: object) -> Awaitable[Any]:
-        """Start application code. Like an outage, a shortage of threads fails only `start`."""
-        if not self._is_ready:
-            return self._invoke(function, *args)
-        while (call := self._thread_retry.attempt(self._invoke, function, *args)) is None:
+    async def _call_in_thread(self, function: Callable[[], object], log: LogFailure) -> None:
+        """Run application code. Like an outage, a shortage of threads fails only `start`."""
+        assert self._threads is not None
+        start = partial(self._threads.start, partial(_run_callback, function), log)
+        while (call := self._thread_retry.attempt(start) if self._is_ready else start()) is None:
             await self._thread_retry.pause()
-        return call
+        await call
 
     # -- reporting -------------------------------------------------------------------------------
     async def _monitor_staleness(self) -> None:
@@ -665,12 +678,17 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     ) -> None:
         if callback is None:
             return
-        call = await self._start_call(callback, *args)
+        if self._threads is not None:
+            await self._call_in_thread(partial(callback, *args), partial(self._log_failure, name))
+            return
         # `gather` runs the callback as a separate task. It can then neither stop the cache by
         # awaiting something that was cancelled, nor swallow the cache's own cancellation.
-        (result,) = await asyncio.gather(call, return_exceptions=True)
+        (result,) = await asyncio.gather(invoke(callback, *args), return_exceptions=True)
         if isinstance(result, BaseException):
-            logger.error("%s: `%s` raised %s", self._description, name, describe_error(result))
+            self._log_failure(name, result)
+
+    def _log_failure(self, name: str, error: BaseException) -> None:
+        logger.error("%s: `%s` raised %s", self._description, name, describe_error(error))
 
 
 class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
@@ -736,12 +754,12 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
             stale_after=stale_after,
         )
         super().__init__(background, inner)
-        self._inner._invoke = in_thread(background, _run_callback)
+        self._inner._use_threads(ThreadStarter(background))
 
     def _prepare_callbacks(self) -> None:
         if self._inner._owner_process != current_process():
             # Gunicorn applies gevent's patches after the fork, and callbacks then need greenlets.
-            self._inner._invoke = in_thread(self._background, _run_callback)
+            self._inner._use_threads(ThreadStarter(self._background))
 
     def _resume_after_fork(self) -> None:
         """In a forked child, resume the cache and let it catch up. Otherwise, do nothing."""

@@ -2,8 +2,9 @@
 
 import asyncio
 import threading
+from abc import abstractmethod
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from dkv import _timers, lowlevel
@@ -13,10 +14,10 @@ from dkv.client import (
     Compare,
 )
 from dkv.lowlevel import BackgroundRunner
-from dkv.recipes._base import AsyncBackgroundRecipe, check_has_run, logger
+from dkv.recipes._base import AsyncBackgroundRecipe, LoggedFailure, check_has_run, logger
 from dkv.recipes._blocking import (
     BackgroundRecipe,
-    in_thread,
+    ThreadStarter,
     require_plain_function,
 )
 
@@ -79,6 +80,10 @@ class AsyncFunctionRecipe(AsyncBackgroundRecipe):
         async with self:
             await self.wait_closed()
 
+    @abstractmethod
+    def _log_failure(self, error: BaseException) -> None:
+        """Log the error of the current call. A blocking function's own thread calls this too."""
+
     async def _stop_function(self, run: asyncio.Task[Any]) -> None:
         """Cancel the function, and wait until it has finished."""
         # A second cancellation would interrupt the function's cleanup.
@@ -104,7 +109,7 @@ class FunctionRecipe(BackgroundRecipe[InnerT]):
         require_plain_function(function)
         self._function = function
         self._function_thread: threading.Thread | None = None
-        self._start_thread = in_thread(background, self._call_function)
+        self._threads = ThreadStarter(background)
 
     def run(self, *, wait: bool = True) -> None:
         """Run the task in the foreground, until it is closed or the caller is interrupted.
@@ -133,17 +138,21 @@ class FunctionRecipe(BackgroundRecipe[InnerT]):
     async def _start_closing(self) -> None:
         lowlevel.create_task(self._background.kv, self._inner.close())
 
-    def _call_function(self, argument: object) -> None:
+    def _call_function(self, argument: object, stopping: threading.Event) -> None:
         self._function_thread = threading.current_thread()
-        check_has_run(self._function, self._function(argument))
+        try:
+            result = self._function(argument)
+        finally:
+            # Freeing the result or the error may run a cleanup that waits for this.
+            stopping.set()
+        check_has_run(self._function, result)
 
     async def _run_function(self, argument: object, stopping: threading.Event) -> None:
-        result = self._start_thread(argument)
-        # A thread cannot be cancelled, so signal it and wait.
-        with suppress(asyncio.CancelledError):
-            await asyncio.wait([result])
-        stopping.set()
+        function = partial(self._call_function, argument, stopping)
+        call = self._threads.start(function, self._inner._log_failure)
         try:
-            await result
-        finally:
-            del result  # As in `run_into_future`, this would form a cycle with its error.
+            await asyncio.wait([call])
+        except asyncio.CancelledError:
+            stopping.set()  # A thread cannot be cancelled, so signal it and wait.
+        if (type_name := await call) is not None:
+            raise LoggedFailure(type_name)

@@ -30,7 +30,15 @@ from dkv.client import (
     background_work,
 )
 from dkv.lowlevel import BackgroundRunner
-from dkv.recipes._base import Key, RetryPause, check_has_run, logger, to_bytes, to_text
+from dkv.recipes._base import (
+    Key,
+    LoggedFailure,
+    RetryPause,
+    check_has_run,
+    logger,
+    to_bytes,
+    to_text,
+)
 from dkv.recipes._blocking import (
     get_background,
 )
@@ -187,13 +195,17 @@ class AsyncLeaderTask(AsyncFunctionRecipe):
         except BaseException as error:
             if not is_failure(error):
                 raise
-            logger.exception("the function of %s has failed", self._description)
+            if not isinstance(error, LoggedFailure):
+                self._log_failure(error)
             if clock() - started_at < _MAX_RESTART_DELAY_S:
                 delay = self._backoff
                 self._backoff = max(min(2 * delay, _MAX_RESTART_DELAY_S), self._restart_delay)
                 return delay
         self._backoff = self._restart_delay
         return self._restart_delay
+
+    def _log_failure(self, error: BaseException) -> None:
+        logger.error("the function of %s has failed", self._description, exc_info=error)
 
 
 class LeaderTask(FunctionRecipe[AsyncLeaderTask]):

@@ -1,5 +1,6 @@
 """The scheduled task for `Client`."""
 
+import threading
 from collections.abc import Callable
 
 from dkv.client import Client
@@ -91,9 +92,9 @@ class ScheduledTask(FunctionRecipe[AsyncScheduledTask]):
         )
         super().__init__(background, inner, function)
 
-    def _call_function(self, argument: object) -> None:
+    def _call_function(self, argument: object, stopping: threading.Event) -> None:
         try:
-            super()._call_function(argument)
+            super()._call_function(argument, stopping)
         except SystemExit as error:
             if error.code:  # Many commands, such as click's, also exit when they succeed.
                 raise

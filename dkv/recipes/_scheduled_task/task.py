@@ -30,6 +30,7 @@ from dkv.recipes._base import (
     CURABLE_ERRORS,
     RETRY_DELAY_S,
     Key,
+    LoggedFailure,
     RetryPause,
     check_count,
     check_has_run,
@@ -155,6 +156,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         self._is_stopping = False
         self._held_slot = ExitStack()  # Closing this frees the slot, if the task holds it.
         self._call: asyncio.Task[Attempt] | None = None
+        self._claim: Attempt | None = None  # The attempt that `_call` makes.
         # From when the schedule applies, if the record turns out to be missing or to have another.
         self._checked_at = self._now()
         # This replica's place in its own schedule, or None until it has stored that schedule.
@@ -370,6 +372,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
     async def _attempt(self, claim: Attempt, permit: AsyncLeaderPermit) -> Attempt:
         """Run the function until it ends, and stop it if the lock is lost."""
         started_s = lowlevel.current_time(self._kv)
+        self._claim = claim
         call = self._call = asyncio.create_task(self._call_function(claim, permit))
         loss = asyncio.create_task(permit.lost.wait())
         warning = asyncio.create_task(self._warn_if_overdue(claim))
@@ -397,13 +400,18 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         except asyncio.CancelledError:
             logger.error("%s: %s was cancelled", self._description, claim)
             return replace(claim, outcome="interrupted")
+        except LoggedFailure as failure:
+            return replace(claim, outcome="failed", error=failure.type_name)
         except BaseException as error:
             if not is_failure(error):
                 raise
-            logger.exception("%s: %s has failed", self._description, claim)
+            self._log_failure(error)
             return replace(claim, outcome="failed", error=type(error).__name__)
         logger.info("%s: %s has succeeded", self._description, claim)
         return replace(claim, outcome="succeeded")
+
+    def _log_failure(self, error: BaseException) -> None:
+        logger.error("%s: %s has failed", self._description, self._claim, exc_info=error)
 
     # -- warning of what lasts -------------------------------------------------------------------
     async def _warn_if_overdue(self, claim: Attempt) -> None:

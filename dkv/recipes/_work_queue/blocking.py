@@ -4,16 +4,17 @@ import asyncio
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Self, overload
+from typing import Any, Self, overload
 
 from dkv.client import Client, Do
 from dkv.lowlevel import BackgroundRunner
-from dkv.recipes._base import Key, check_has_run
+from dkv.recipes._base import Key, LoggedFailure, check_has_run
 from dkv.recipes._blocking import (
     BackgroundRecipe,
     ThreadRetry,
+    ThreadStarter,
     get_background,
-    in_thread,
+    require_plain_function,
     undo_on_interrupt,
 )
 from dkv.recipes._work_queue.claim import Claim
@@ -111,19 +112,22 @@ class _ThreadWorker(AsyncWorker):
         self,
         background: BackgroundRunner,
         queue: JobSource,
-        handler: Callable[[Job], object],
+        handler: Callable[[Any], Any],
         concurrency: int,
         shutdown_timeout: float,
     ) -> None:
-        start_thread = in_thread(background, handler)
-        super().__init__(background.kv, queue, start_thread, concurrency, shutdown_timeout)
+        require_plain_function(handler)
+        super().__init__(background.kv, queue, handler, concurrency, shutdown_timeout)
         self._background = background
-        self._function = handler
+        self._function: Callable[[Job], object] = handler
+        self._threads = ThreadStarter(background)
         self._thread_retry = ThreadRetry(background.kv, self._description)
 
     async def _handle(self, job: AsyncJob, claim: Claim) -> None:
         blocking_job = Job(self._background, job)
-        while (call := self._thread_retry.attempt(self._handler, blocking_job)) is None:
+        function = partial(self._call_function, blocking_job)
+        log = partial(self._log_failure, job)
+        while (call := self._thread_retry.attempt(self._threads.start, function, log)) is None:
             await self._thread_retry.pause()
             if self._is_closed or not claim.remaining:
                 await claim.release()
@@ -131,13 +135,15 @@ class _ThreadWorker(AsyncWorker):
         try:
             # A thread cannot be cancelled. Even after it has lost its claim, it must count towards
             # `concurrency` until it returns.
-            result = await call
+            type_name = await call
         except asyncio.CancelledError:
             blocking_job.lost.set()
             raise
-        finally:
-            del call  # As in `run_into_future`, this would form a cycle with its error.
-        check_has_run(self._function, result)
+        if type_name is not None:
+            raise LoggedFailure(type_name)
+
+    def _call_function(self, job: Job) -> None:
+        check_has_run(self._function, self._function(job))
 
 
 class WorkQueue:

@@ -20,6 +20,7 @@ from dkv._failures import is_failure
 from dkv.client import AsyncClient, Code, Denied, DkvError, Rejected
 from dkv.recipes._base import (
     AsyncBackgroundRecipe,
+    LoggedFailure,
     RetryPause,
     check_count,
     check_has_run,
@@ -147,10 +148,14 @@ class AsyncWorker(AsyncBackgroundRecipe):
                 except BaseException as error:
                     if not is_failure(error):
                         raise
-                    logger.exception("%r failed", job)
+                    if not isinstance(error, LoggedFailure):
+                        self._log_failure(job, error)
                     await job.retry()
         except DkvError as error:
             logger.warning("%s cannot finish %r: %s", self._description, job, error)
+
+    def _log_failure(self, job: AsyncJob, error: BaseException) -> None:
+        logger.error("%r failed", job, exc_info=error)
 
     async def _handle(self, job: AsyncJob, claim: Claim) -> None:
         task = asyncio.current_task()

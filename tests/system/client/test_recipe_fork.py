@@ -380,3 +380,28 @@ started.wait()
 in_child(lambda: print(libc_lock.locked()))
 """
     assert programs.run(FORK_HELPER + source) == ["False"]
+
+
+def test_childs_copy_of_a_call_logs_no_failure(run: Run) -> None:
+    output = run("""
+class LastWords:
+    def __del__(self):
+        print("child", logs, flush=True)
+        os._exit(0)
+
+def handle(job):
+    if pid := os.fork():
+        os.waitpid(pid, 0)
+        is_done.set()
+    else:
+        freed_with_the_error = LastWords()
+        sys.exit()
+
+is_done = threading.Event()
+jobs = WorkQueue(kv, "jobs")
+jobs.put("job")
+with jobs.worker(handle):
+    is_done.wait()
+print("parent", logs)
+""")
+    assert output == ["child []", "parent []"]

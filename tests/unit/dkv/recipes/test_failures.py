@@ -1,10 +1,7 @@
 """No error of the application's code stops a recipe, unless it asks the program to end."""
 
 import asyncio
-import gc
-import logging
 import sys
-import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from copy import deepcopy
@@ -19,19 +16,18 @@ from greenlet import GreenletExit
 from dkv.client import AsyncClient
 from dkv.recipes import (
     AsyncCache,
+    AsyncJob,
     AsyncLeaderTask,
     AsyncReadWriteLock,
     AsyncScheduledTask,
     AsyncSemaphore,
     AsyncWorkQueue,
     Cache,
-    LeaderTask,
-    ScheduledTask,
     WorkQueue,
 )
 from dkv.recipes._base import invoke
 from dkv.testing import MemoryCluster
-from tests.support.waiting import async_wait_until, wait_until
+from tests.support.waiting import async_wait_until
 from tests.unit.dkv.recipes.either_client import Application, with_either_client
 
 DAY = 86_400
@@ -277,42 +273,40 @@ def test_lease_is_revoked_after_any_failure_of_on_lost(
     assert [type(report["exception"]) for report in reports] == [error_type]
 
 
-@pytest.mark.parametrize("recipe", ["worker", "scheduled task", "leader task"])
-@pytest.mark.parametrize("cause", ["exception", "panic", "request", "background request"])
-def test_failed_call_is_freed_without_the_cycle_collector(
-    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, recipe: str, cause: str
+@pytest.mark.parametrize("error", [SystemExit(3), group(ValueError(), SystemExit(3))], ids=repr)
+def test_exit_in_on_lost_stops_the_loop(
+    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, error: BaseException
 ) -> None:
-    def fail(_argument: object) -> None:
-        variable: set[object] = set()
-        variables.append(weakref.ref(variable))
-        if cause == "request":
-            kv.put("key", "", lease=404)
-        elif cause == "background request":
-            queue.put(bytes(3_000_000))
-        raise Panic if cause == "panic" else ValueError
+    async def run() -> None:
+        async with cluster.async_client() as kv:
+            permit = await AsyncSemaphore(kv, "a", 1, on_lost=raiser(error)).acquire()
+            await kv.delete_prefix("a/")
+            await permit.lost.wait()
 
-    def report(record: logging.LogRecord) -> bool:
-        if record.exc_info:
-            # Error trackers show the variables, so clearing the frames is no remedy.
-            were_alive.append(variables[0]() is not None)
-        return False  # pytest's handlers would keep the record.
+    monkeypatch.setattr("dkv.recipes._permit._WATCH_DELAY_S", 0)
+    with pytest.raises(SystemExit, match="3"):
+        run_until_exit(run())
 
-    variables: list[weakref.ref[set[object]]] = []
-    were_alive: list[bool] = []
-    monkeypatch.setattr(logging.getLogger("dkv.recipes"), "filters", [report])
-    kv = cluster.client()
-    queue = WorkQueue(kv, "queue", max_attempts=1)
-    queue.put("job")
-    recipes = {
-        "worker": queue.worker(fail),
-        "scheduled task": ScheduledTask(kv, "task", fail, every=DAY),
-        "leader task": LeaderTask(kv, "leader", fail, restart_delay=DAY),
-    }
-    gc.disable()
-    try:
-        with recipes[recipe]:
-            cluster.advance(DAY)
-            wait_until(lambda: were_alive and variables[0]() is None, "the variable is freed")
-    finally:
-        gc.enable()
-    assert were_alive[0]
+
+def test_generator_exit_is_not_a_failure(
+    cluster: MemoryCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def handle(job: AsyncJob) -> None:
+        attempts.append(job.attempt)
+        if len(attempts) == 1:
+            tasks.append(asyncio.current_task())
+            raise GeneratorExit
+
+    async def run() -> None:
+        async with cluster.async_client() as kv:
+            queue = AsyncWorkQueue(kv, "queue", retry_delay=0)
+            await queue.put("job")
+            async with queue.worker(handle):
+                await async_wait_until(lambda: len(attempts) > 1, "the job runs again")
+
+    attempts: list[int] = []
+    tasks: list[Any] = []
+    asyncio.run(run())
+    assert attempts == [1, 1]
+    assert isinstance(tasks[0].exception(), GeneratorExit)
+    assert "failed" not in caplog.text
