@@ -311,4 +311,9 @@ class _Job(Generic[T]):
         # Free the task on this thread. Python ignores exceptions in finalizers, so if the task's
         # finalizer ran on the main thread, a KeyboardInterrupt at that moment would be lost.
         self._task = None
-        self.finished.set()
+        if task is None:
+            self.finished.set()
+        else:
+            # Wake the caller only once the loop has dropped the task and this job. They may refer
+            # to an error of the caller's, and must not be the last to keep its variables alive.
+            self._thread.loop.call_soon(self.finished.set)
