@@ -305,7 +305,7 @@ check-generated:
 	@$(CHECKSUMS) | diff build/checksums.txt - || \
 		{ echo '`make regenerate` has changed these files. Review and commit them.'; exit 1; }
 
-clean:  ## Remove build artifacts. Keeps certs/ and the data of `make run` (.local).
+clean:  ## Remove build artifacts. Keeps certs/ and the data of `make run` (.dkv).
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 

@@ -132,7 +132,7 @@ def _without_capabilities() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def _outside_checkout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Hide the user's `certs/`, `.local/` and `.env`, which commands find by relative paths."""
+    """Hide the user's `certs/`, `.dkv/` and `.env`, which commands find by relative paths."""
     with chdir(tmp_path_factory.mktemp("cwd")):
         yield
 

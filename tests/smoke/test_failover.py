@@ -24,7 +24,7 @@ def local(tmp_path: Path) -> Iterator[Local]:
 
 
 def test_writes_watches_and_locks_survive_the_leader(local: Local) -> None:
-    certs = local.directory / ".local/certs"
+    certs = local.directory / ".dkv/certs"
     local.wait_for("  etcdctl ")  # This hint appears once the etcd port is ready.
     with GrpcClient(
         f"127.0.0.1:{local.etcd_port}",

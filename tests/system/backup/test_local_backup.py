@@ -50,9 +50,9 @@ def test_back_up_and_restore(local: Local, tmp_path: Path) -> None:
     restore = ("--restore=repository", "--identity=key", f"--to-revision={good_revision}")
     with (tmp_path / "refused").open("wb") as output:
         assert local.launch(output, *restore).wait(WAIT_TIMEOUT_S) == ExitCode.MISCONFIGURED
-    assert ".local" in (tmp_path / "refused").read_text()
+    assert ".dkv" in (tmp_path / "refused").read_text()
 
-    shutil.rmtree(tmp_path / ".local")
+    shutil.rmtree(tmp_path / ".dkv")
     local.start(*restore, *backup)
     assert local.ctl("get", "k").stdout.strip() == "good"
     assert put(local, "new") > bad_revision

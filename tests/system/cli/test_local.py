@@ -45,13 +45,13 @@ def test_tutorial(local: Local) -> None:
         terminal.run_until()
     local.wait_for(f"{leader} restarted (pid ")
     assert local.stop() == 0
-    assert " info " in (local.directory / ".local/logs/n1.log").read_text()
+    assert " info " in (local.directory / ".dkv/logs/n1.log").read_text()
     assert not re.search(" info |serial", local.output)
     save_context = ("context", "save", "production", "--insecure", "--endpoint", "127.0.0.1:1")
     assert local.ctl(*save_context).returncode == 0
     local.start()
     local.wait_for("the current context is production")
-    for option in ("--context=local", "--bundle=.local/certs/admin.dkvkey"):
+    for option in ("--context=local", "--bundle=.dkv/certs/admin.dkvkey"):
         assert local.ctl(option, "get", "greeting", "--timeout", "20s").stdout.strip() == "hi"
     with (local.directory / "second").open("w+b") as sink, local.launch(sink) as second:
         assert second.wait(WAIT_TIMEOUT_S) == ExitCode.LOCKED
@@ -118,7 +118,7 @@ def test_removed_node_is_not_restarted_and_the_cluster_keeps_serving(local: Loca
 
 def test_value_size_can_be_raised(local: Local) -> None:
     local.start("--value-bytes-max=4MiB")
-    with Client(bundle=local.directory / ".local/certs/admin.dkvkey", timeout=WAIT_TIMEOUT_S) as kv:
+    with Client(bundle=local.directory / ".dkv/certs/admin.dkvkey", timeout=WAIT_TIMEOUT_S) as kv:
         kv.put("large", bytes(4_000_000))
         assert len(kv.get("large").value) == 4_000_000
 
@@ -142,12 +142,12 @@ def test_port_in_use_names_the_option_and_starts_no_node(local: Local, option: s
 
 
 def test_error_of_a_node_that_cannot_start_is_shown(local: Local) -> None:
-    (local.directory / ".local").mkdir()
-    (local.directory / ".local/n2").touch()
+    (local.directory / ".dkv").mkdir()
+    (local.directory / ".dkv/n2").touch()
     code, output = _run_until_exit(local)
     assert code == 2
     assert "is a file" in output
-    assert output.endswith("n2 exited with code 2; see the logs in .local/logs\n")
+    assert output.endswith("n2 exited with code 2; see the logs in .dkv/logs\n")
 
 
 def _install_crash_switch(local: Local) -> Path:

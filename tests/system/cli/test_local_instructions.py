@@ -50,7 +50,7 @@ def follow_instructions(local: Local, *, is_default: bool) -> None:
     environment = local.environment | {"DKVCTL_TIMEOUT": "60s"}
     script = "\n".join([*commands, *setup, program])
     subprocess.run(["sh", "-ec", script], cwd=local.directory, env=environment, check=True)
-    with Client(bundle=local.directory / ".local/certs/admin.dkvkey", timeout=WAIT_TIMEOUT_S) as kv:
+    with Client(bundle=local.directory / ".dkv/certs/admin.dkvkey", timeout=WAIT_TIMEOUT_S) as kv:
         assert kv.delete("greeting").count == kv.delete("config/workers").count == 1
     if find_spec("aiohttp"):
         # The default port may be in use on this machine.
@@ -90,11 +90,11 @@ def test_moved_and_then_deleted_cluster(checkout: Checkout) -> None:
     local.stop()
     moved = checkout("new")
     moved.ports = local.ports
-    (local.directory / ".local").rename(moved.directory / ".local")
+    (local.directory / ".dkv").rename(moved.directory / ".dkv")
     moved.start()
     follow_instructions(moved, is_default=True)
     moved.stop()
-    shutil.rmtree(moved.directory / ".local")
+    shutil.rmtree(moved.directory / ".dkv")
     moved.start()
     follow_instructions(moved, is_default=True)
 

@@ -57,9 +57,9 @@ def run_shell(
 
 # -- dkv local -----------------------------------------------------------------------------------
 def test_local_starts_with_incomplete_or_expired_certificates(tmp_path: Path) -> None:
-    certs = tmp_path / ".local" / "certs"
+    certs = tmp_path / ".dkv" / "certs"
     for command in ("init", "server", "node n1 n2 n3", "client admin --role admin"):
-        assert run_shell(f"dkvctl certs {command} --dir .local/certs", tmp_path).returncode == 0
+        assert run_shell(f"dkvctl certs {command} --dir .dkv/certs", tmp_path).returncode == 0
     yesterday_s = time.time() - DAY_S
     for name, role in (("n2", "node"), ("admin", "admin")):
         reissue_certificate(certs, name, role, yesterday_s)
@@ -75,11 +75,11 @@ def test_local_starts_with_incomplete_or_expired_certificates(tmp_path: Path) ->
 @pytest.mark.nightly
 def test_local_reports_passphrase_protected_admin_key(tmp_path: Path) -> None:
     issue_encrypted_key = (
-        "printf 'a\\na\\n' | dkvctl certs client admin --role admin --lock --dir .local/certs"
+        "printf 'a\\na\\n' | dkvctl certs client admin --role admin --lock --dir .dkv/certs"
     )
     for command in (
-        "dkvctl certs cluster n1 --dir .local/certs",
-        "rm .local/certs/admin.*",
+        "dkvctl certs cluster n1 --dir .dkv/certs",
+        "rm .dkv/certs/admin.*",
         issue_encrypted_key,
     ):
         assert run_shell(command, tmp_path).returncode == 0
