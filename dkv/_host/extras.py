@@ -10,7 +10,7 @@ _PROTOBUF_MODULES = ("google", "google.protobuf")
 
 def require_etcd_extra() -> None:
     """Raise `Misconfigured` unless the libraries for serving etcd's API are installed."""
-    if not all(map(find_spec, ("ngh2", "aiohttp", *_PROTOBUF_MODULES))):
+    if not all(map(find_spec, ("ngh2", "aiohttp", "bcrypt", *_PROTOBUF_MODULES))):
         raise Misconfigured(missing_extra("the etcd port", "etcd"))
 
 

@@ -3,12 +3,13 @@
 import re
 import subprocess
 import tomllib
-from itertools import chain
+from itertools import chain, product
 from pathlib import Path
 
 import pytest
 import yaml
 from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 from dkv import __version__
@@ -16,6 +17,7 @@ from dkv import __version__
 ROOT = Path(__file__).parents[3]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
+REQUIREMENTS = list(chain(PROJECT["dependencies"], *PROJECT["optional-dependencies"].values()))
 
 
 def _find(pattern: str, file: str) -> list[str]:
@@ -61,7 +63,7 @@ def _read_pins(name: str) -> list[tuple[str, str]]:
 def test_every_requirement_is_pinned_to_a_matching_version(name: str) -> None:
     pins = _read_pins(name)
     if name == "runtime":
-        requirements = chain(PROJECT["dependencies"], *PROJECT["optional-dependencies"].values())
+        requirements = REQUIREMENTS
     else:
         requirements = (
             entry for entry in PYPROJECT["dependency-groups"][name] if isinstance(entry, str)
@@ -72,6 +74,28 @@ def test_every_requirement_is_pinned_to_a_matching_version(name: str) -> None:
         assert any(version in requirement.specifier for version in versions), (
             f"{requirement} is pinned to {versions}: run `make pins`"
         )
+
+
+def test_metadata_has_no_upper_bound_for_a_platform() -> None:
+    """Tools that lock for all platforms at once, such as uv, would apply it to the others too."""
+    assert not [
+        str(requirement)
+        for requirement in map(Requirement, REQUIREMENTS)
+        if requirement.marker
+        and any(bound.operator not in (">", ">=", "!=") for bound in requirement.specifier)
+    ], "move these to constraint-dependencies in [tool.uv]"
+
+
+@pytest.mark.parametrize(("package", "bound"), [("bcrypt", "<5.1"), ("cryptography", "<49")])
+def test_package_without_new_wheels_for_intel_macs_is_optional_and_held_back_only_there(
+    package: str, bound: str
+) -> None:
+    assert package not in [Requirement(line).name for line in PROJECT["dependencies"]]
+    pins = list(map(Requirement, _find(rf"^{package}==.*", "requirements/runtime.txt")))
+    for system, machine in product(("darwin", "linux"), ("x86_64", "arm64")):
+        platform = {"sys_platform": system, "platform_machine": machine}
+        [[pin]] = [pin.specifier for pin in pins if not pin.marker or pin.marker.evaluate(platform)]
+        assert (pin.version in SpecifierSet(bound)) == ((system, machine) == ("darwin", "x86_64"))
 
 
 def test_every_ignored_advisory_is_explained() -> None:

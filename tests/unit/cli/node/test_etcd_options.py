@@ -154,7 +154,10 @@ def test_etcd_option_requires_listen_etcd() -> None:
         parse_options("--insecure --etcd-open")
 
 
-def test_missing_library_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "ngh2", None)  # Makes the module appear missing.
+@pytest.mark.parametrize("module", ["ngh2", "bcrypt"])
+def test_missing_library_error_names_the_extra(
+    module: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, module, None)  # Makes the module appear missing.
     with pytest.raises(DkvError, match=r"pip install '\.\[etcd\]'"):
         parse_options("--insecure --listen-etcd=:1")
