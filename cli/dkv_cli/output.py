@@ -3,6 +3,7 @@
 Keys and values are untrusted, so every format except raw escapes control characters.
 """
 
+import codecs
 import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -27,12 +28,28 @@ def format_bar(fraction: float, width: int) -> str:
     return "█" * (eighths // 8) + " ▏▎▍▌▋▊▉"[eighths % 8].strip()
 
 
+def format_json(value: Any, indent: int | None = None) -> str:
+    """Serialize a value as JSON for standard output, in ASCII unless that is UTF-8.
+
+    Readers of JSON expect UTF-8. Besides, a character that the stream's encoding lacks would be
+    printed as one of Python's escapes, most of which are invalid in JSON.
+
+    Args:
+        value: The value, which may contain bytes.
+        indent: The spaces per level of nesting, or None for a single line.
+    """
+    # Look at the stream on every call, because commands redirect it.
+    encoding = getattr(sys.stdout, "encoding", None) or "ascii"
+    is_utf8 = codecs.lookup(encoding).name in ("utf-8", "utf-8-sig")
+    return dump_json(value, indent, ensure_ascii=not is_utf8)
+
+
 def print_result(output_format: str, record: JsonObject, message: str) -> None:
     """Print one result: `record` in the JSON formats, and `message` otherwise."""
     if output_format == "json":
-        click.echo(dump_json(record, indent=2))
+        click.echo(format_json(record, indent=2))
     elif output_format == "jsonl":
-        click.echo(dump_json(record))
+        click.echo(format_json(record))
     else:
         click.echo(message)
 
@@ -56,10 +73,10 @@ def print_rows(
             the widest ones.
     """
     if output_format == "json":
-        click.echo(dump_json(list(rows), indent=2))
+        click.echo(format_json(list(rows), indent=2))
     elif output_format == "jsonl":
         for row in rows:
-            click.echo(dump_json(row))
+            click.echo(format_json(row))
     elif output_format == "raw":
         for cells in map(to_cells, rows):
             write_raw(b"\t".join(_encode_raw_cell(cells[column]) for column in columns) + b"\n")

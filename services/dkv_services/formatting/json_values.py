@@ -35,9 +35,15 @@ def bytes_from_json(value: Any) -> bytes:
     raise ValueError('expected a string or {"base64": "..."}')
 
 
-def dump_json(value: Any, indent: int | None = None) -> str:
-    """Serialize a value as JSON, escaping unprintable characters to make it safe on a terminal."""
-    text = json.dumps(to_json_value(value), ensure_ascii=False, indent=indent)
+def dump_json(value: Any, indent: int | None = None, *, ensure_ascii: bool = False) -> str:
+    """Serialize a value as JSON, escaping unprintable characters to make it safe on a terminal.
+
+    Args:
+        value: The value, which may contain bytes.
+        indent: The spaces per level of nesting, or None for a single line.
+        ensure_ascii: Also escape the printable characters outside ASCII.
+    """
+    text = json.dumps(to_json_value(value), ensure_ascii=ensure_ascii, indent=indent)
     if text.isprintable():
         return text
     return "".join(

@@ -1,16 +1,20 @@
 """The output of `dkvctl` is unambiguous, can be read back, and contains no terminal controls."""
 
+import io
 import json
+from contextlib import redirect_stdout
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv_cli.output import Table, print_rows
+from dkv_cli.output import Table, print_result, print_rows
 from dkv_services.formatting.json_values import bytes_from_json, dump_json, to_json_value
 from dkv_services.formatting.text import escape
 
 BYTE_STRINGS = st.one_of(st.binary(), st.text().map(str.encode))
+# Latin-1, a wider and an astral character, a lone surrogate, and control characters.
+TEXT = "ë€😀\udcff\x7f\x85\x1b"
 
 
 @pytest.mark.ci
@@ -60,6 +64,37 @@ def test_invalid_json_encoding_of_bytes_is_rejected(value: object) -> None:
 
 def test_nested_binary_values_are_base64_encoded() -> None:
     assert to_json_value({"a": [b"\xff", b"x"]}) == {"a": [{"base64": "/w=="}, "x"]}
+
+
+def _print_text(output_format: str, encoding: str) -> str:
+    """Print `TEXT` as a result and as a row, to a stream like the standard output of `dkvctl`."""
+    stream = io.TextIOWrapper(io.BytesIO(), encoding, errors="backslashreplace")
+    with redirect_stdout(stream):
+        print_result(output_format, {"value": TEXT}, "")
+        print_rows(output_format, [{"value": TEXT}], ())
+    stream.seek(0)
+    return stream.read()
+
+
+@pytest.mark.parametrize("output_format", ["json", "jsonl"])
+@pytest.mark.parametrize("encoding", ["latin-1", "cp1252", "ascii", "shift_jis", "utf-16"])
+def test_json_is_ascii_unless_the_output_is_utf8(output_format: str, encoding: str) -> None:
+    output = _print_text(output_format, encoding)
+    assert output.count(r'"\u00eb\u20ac\ud83d\ude00\udcff\u007f\u0085\u001b"') == 2
+
+
+@pytest.mark.parametrize("output_format", ["json", "jsonl"])
+@pytest.mark.parametrize("encoding", ["utf-8", "UTF-8", "utf8", "cp65001", "utf-8-sig"])
+def test_json_in_utf8_escapes_only_what_is_unprintable(output_format: str, encoding: str) -> None:
+    assert _print_text(output_format, encoding).count(r'"ë€😀\udcff\u007f\u0085\u001b"') == 2
+
+
+def test_json_can_be_printed_to_an_output_without_an_encoding() -> None:
+    with redirect_stdout(io.StringIO()) as stream:
+        print_result("json", {"value": TEXT}, "")
+    assert json.loads(stream.getvalue()) == {"value": TEXT}
+    with redirect_stdout(None):
+        print_result("json", {"value": TEXT}, "")
 
 
 def test_table_is_aligned_and_has_one_header(capsys: pytest.CaptureFixture[str]) -> None:

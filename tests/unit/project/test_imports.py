@@ -1,6 +1,7 @@
 """Import rules that the contracts in .importlinter cannot express."""
 
 import ast
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -60,6 +61,17 @@ def test_only_mutants_import_test_modules() -> None:
     assert not violations, "move the shared code to tests/support"
 
 
+def test_commands_leave_the_encoding_of_json_to_the_output_module() -> None:
+    """Plain `json.dumps` is harmless, because its output is ASCII."""
+    package = TESTS.parent / "cli" / "dkv_cli"
+    users = [
+        path.relative_to(package).as_posix()
+        for path in package.rglob("*.py")
+        if re.search(rb"\b(dump_json|ensure_ascii|msgspec\.json)\b", path.read_bytes())
+    ]
+    assert users == ["output.py"], "use `format_json`, which suits the encoding of standard output"
+
+
 def test_recipes_import_only_the_public_api() -> None:
     public_names = {f"dkv.client.{name}" for name in dkv.client.__all__}
     public_names |= {"dkv.lowlevel", *(f"dkv.lowlevel.{name}" for name in dkv.lowlevel.__all__)}
@@ -74,7 +86,7 @@ def test_recipes_import_only_the_public_api() -> None:
 
 @pytest.mark.ci
 def test_no_module_assigns_private_attributes_of_another() -> None:
-    within_their_module = {("_cache", "self._inner._invoke"), ("core", "other._files")}
+    within_their_module = {("core", "other._files")}
     assert not [
         f"{path}:{node.lineno} assigns {ast.unparse(node)}"
         for package in ("dkv", "actors", "services", "cli")

@@ -28,7 +28,7 @@ from dkv_cli.ctl.backup_report import (
 from dkv_cli.ctl.commands.export import print_export_summary
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import print_note, print_warning, write_raw
+from dkv_cli.output import format_json, print_note, print_warning, write_raw
 from dkv_cli.parameter_types import BYTES, FILE
 from dkv_cli.progress import ProgressBar
 from dkv_services.admin.import_export.backup_exporter import read_prefix
@@ -42,7 +42,6 @@ from dkv_services.backup.repository import Repository
 from dkv_services.backup.restore_point import RestoreTarget, select_timeline
 from dkv_services.backup.stores import open_store
 from dkv_services.backup.verification import verify_timeline
-from dkv_services.formatting.json_values import dump_json
 from dkv_services.formatting.text import format_count
 
 
@@ -168,7 +167,7 @@ def log(
             is_empty = False
             if not is_file:
                 bar.hide()
-            write_raw(dump_json(log_entry_to_json(entry, values)).encode() + b"\n")
+            write_raw(format_json(log_entry_to_json(entry, values)).encode() + b"\n")
             if bar.is_shown:  # Someone is watching, and the next match may be minutes away.
                 sys.stdout.buffer.flush()
             is_damaged |= isinstance(entry, Span) and entry.status is SpanStatus.MISSING

@@ -10,10 +10,10 @@ import click
 from dkv._limits import DEFAULT_LIST_LIMIT
 from dkv.client import Client, Page
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
-from dkv_cli.output import Table, print_note, print_result, write_raw
+from dkv_cli.output import Table, format_json, print_note, print_result, write_raw
 from dkv_cli.parameter_types import BYTES, REVISION
 from dkv_services.formatting.items import item_summary_to_json
-from dkv_services.formatting.json_values import JsonObject, dump_json
+from dkv_services.formatting.json_values import JsonObject
 
 
 @click.command(name="list", cls=CtlCommand)
@@ -172,7 +172,7 @@ def _print_json(pages: Iterator[Page], keys_only: bool) -> str:
         "store_revision": revision,
         "token": token or None,
     }
-    click.echo(dump_json(document, indent=2))
+    click.echo(format_json(document, indent=2))
     return token
 
 
@@ -180,7 +180,7 @@ def _print_jsonl(pages: Iterator[Page], keys_only: bool) -> str:
     token = ""
     for page in pages:
         for item in page.items:
-            click.echo(dump_json(item_summary_to_json(item, keys_only)))
+            click.echo(format_json(item_summary_to_json(item, keys_only)))
         token = format_token(page)
     return token
 

@@ -9,10 +9,10 @@ import click
 from dkv.client import Denied, RequestError
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import Table, print_note
+from dkv_cli.output import Table, format_json, print_note
 from dkv_cli.parameter_types import BYTES, IDENTIFIER
 from dkv_services.admin.monitoring.log_tail import AppliedCommand, apply_latency_us, follow_log
-from dkv_services.formatting.json_values import JsonObject, dump_json
+from dkv_services.formatting.json_values import JsonObject
 from dkv_services.formatting.text import escape, format_duration
 
 # The table hides these operations, because they occur every second while leases exist.
@@ -97,7 +97,7 @@ class TailPrinter:
         rows = [_command_to_json(command) for command in commands]
         if self._output_format != "table":
             for row in rows:
-                click.echo(dump_json(row))
+                click.echo(format_json(row))
         elif cells := [_format_cells(row) for row in rows if row["op"] not in _HIDDEN_OPS]:
             self._table.add(cells)
         sys.stdout.flush()
@@ -107,7 +107,7 @@ class TailPrinter:
         if self._output_format == "table":
             print_note(click.style(f"-- {message}", bold=True))
         else:
-            click.echo(dump_json({"event": kind, "message": message, **details}))
+            click.echo(format_json({"event": kind, "message": message, **details}))
 
 
 def _command_to_json(applied_command: AppliedCommand) -> JsonObject:

@@ -14,11 +14,10 @@ from dkv._host.clock import now_ms
 from dkv_actors.core.health import lag_problem
 from dkv_actors.core.messages.address import ACTOR_NAMES
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
-from dkv_cli.output import format_bar
+from dkv_cli.output import format_bar, format_json
 from dkv_cli.parameter_types import IDENTIFIER, Duration
 from dkv_services.admin.monitoring.load import NodeFailure, NodeLoad, monitor_load
 from dkv_services.admin.monitoring.node_set import NodeSet, select_nodes
-from dkv_services.formatting.json_values import dump_json
 from dkv_services.formatting.text import format_duration
 
 _MIN_TIMEOUT_S = 1.0
@@ -81,7 +80,7 @@ async def _top(
             if global_options.output_format == "table":
                 console.print(render_screen(results))
             else:
-                click.echo(dump_json({"timestamp_ms": now_ms(), "nodes": results}))
+                click.echo(format_json({"timestamp_ms": now_ms(), "nodes": results}))
             if once:
                 return
             if global_options.output_format == "table":

@@ -170,6 +170,18 @@ def test_log_describes_and_filters_changes(backup: Backup) -> None:
     assert "secret" not in backup.run("log").output
 
 
+@pytest.mark.parametrize(("charset", "logged"), [("utf-8", "Zoë"), ("latin-1", r"Zo\u00eb")])
+def test_log_suits_the_encoding_of_the_output_but_an_export_is_always_utf8(
+    backup: Backup, charset: str, logged: str, capfdbinary: pytest.CaptureFixture[bytes]
+) -> None:
+    backup.kv.put("name", "Zoë")
+    backup.ship()
+    runner = CliRunner(charset, env={"DKV_BACKUP_URL": backup.store.url})
+    assert logged.encode() in runner.invoke(cli, "backup log --values -o jsonl").stdout_bytes
+    runner.invoke(cli, "backup export name")
+    assert "Zoë".encode() in capfdbinary.readouterr().out
+
+
 def test_empty_log_says_how_far_the_backup_reaches(backup: Backup) -> None:
     result = backup.run("log --event delete")
     assert not result.stdout
