@@ -40,7 +40,7 @@ _AGENT_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.ctl.main", "backup", "run
     "--dir",
     "directory",
     type=DIRECTORY,
-    default=Path(".local"),
+    default=Path(".dkv"),
     show_default=True,
     help="Directory for the cluster's certificates, data and logs.",
 )

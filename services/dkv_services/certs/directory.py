@@ -7,6 +7,7 @@
     revoked                  The revocations made with `dkvctl certs revoke`.
     rotation, *.key.next     The progress of a CA rotation, and the keys that it has yet to install.
     retired/                 The files of earlier CAs, which nothing reads.
+    .gitignore               Hides everything from git. It exists only if dkv created the directory.
 
 The certificates are in dkv's own format, not X.509. Each binds a name and a role to a CurveZMQ
 public key (`curve_key`).
@@ -18,6 +19,9 @@ therefore completed by the next run.
 Keys are never overwritten. A renewal keeps the key, so only the new certificate has to be
 distributed. A revoked key is never certified again: it is renamed and a new key is generated. The
 same goes for a key that the previous CA has certified.
+
+The directory may also hold the user's own files, such as a TLS key named server.key. A command that
+would have to replace or rename one of them fails before it writes anything.
 """
 
 import os
@@ -31,6 +35,7 @@ from typing import NamedTuple
 from dkv._host.file_lock import lock_directory
 from dkv._host.files import exists, is_file, list_matching
 from dkv._host.shared_directories import check_directory, find_entry
+from dkv._ids import is_valid_user_name
 from dkv._security.certificate import (
     CLIENT_ROLES,
     NO_ROLE,
@@ -38,6 +43,7 @@ from dkv._security.certificate import (
     check_subject,
     fingerprint,
     read_certificate,
+    read_serial,
 )
 from dkv._security.errors import CertificateError, CorruptFileError
 from dkv._security.expiry import expires_soon, format_date
@@ -58,6 +64,7 @@ from dkv_services.certs.authority import (
     create_authority,
     load_authority,
 )
+from dkv_services.certs.foreign_files import is_foreign, refuse_if_foreign
 from dkv_services.certs.planted_files import (
     has_own_file,
     is_planted,
@@ -76,7 +83,12 @@ from dkv_services.certs.rotation_file import (
     read_progress,
     write_progress,
 )
-from dkv_services.certs.writing import generate_curve_pair, replace_file, write_secret
+from dkv_services.certs.writing import (
+    create_ignored_directory,
+    generate_curve_pair,
+    replace_file,
+    write_secret,
+)
 
 SERVER = "server"
 ADMIN = "admin"
@@ -139,7 +151,7 @@ class CertificateDirectory:
         try:
             check_directory(self.path)
             if self._create:
-                self.path.mkdir(mode=0o755, parents=True, exist_ok=True)
+                create_ignored_directory(self.path, 0o755)
             elif not exists(self.path):
                 raise CertificateError(self._missing_authority_message())
             self._refuse_planted_files()
@@ -170,6 +182,36 @@ class CertificateDirectory:
     ) -> None:
         os.close(self._lock_fd)
 
+    def refuse_foreign_files(self, names: Iterable[str]) -> None:
+        """Check that certifying these names would not displace a file of the user's.
+
+        Each name is checked again when it is certified. Call this first if there are several.
+
+        Args:
+            names: The names of nodes and clients.
+
+        Raises:
+            CertificateError: NAME.cert is not dkv's, or NAME.key is not and has no certificate.
+        """
+        # An invalid name may be no file name at all, and `certify` says what is wrong with it.
+        for name in filter(is_valid_user_name, names):
+            path = self.cert_path(name)
+            refuse_if_foreign(path)
+            # The key of a certificate is dkv's, even if a tool such as git-crypt has encrypted it.
+            if not has_own_file(path) or not read_serial(read_file(path)):
+                refuse_if_foreign(self.key_path(name))
+
+    def refuse_foreign_cluster_files(self, names: Iterable[str]) -> None:
+        """Like `refuse_foreign_files`, but add the server and the admin, and skip revoked names.
+
+        This matches `ensure_cluster_certificates`. The CA need not exist yet.
+        """
+        has_authority = self._read_trust() is not None
+        self.refuse_foreign_files([SERVER])
+        for name in (*names, ADMIN):
+            if not (has_authority and self.is_name_revoked(name)):
+                self.refuse_foreign_files([name])
+
     def ensure_authority(
         self, days: int = AUTHORITY_DAYS, new_passphrase: Callable[[], str | None] = lambda: None
     ) -> str:
@@ -198,9 +240,11 @@ class CertificateDirectory:
     def _ensure_authority_key(self, new_passphrase: Callable[[], str | None]) -> str:
         """Generate the CA's key unless it exists, and return the action for display."""
         # After a rotation, the trust domain cannot be derived from the CA's key.
-        if list_own_files(self.path, "*.cert"):
+        if self._has_certificates():
             raise CertificateError(self._missing_authority_message())
         path = self.path / AUTHORITY_KEY_FILE
+        refuse_if_foreign(self.path / _TRUST_FILE)
+        refuse_if_foreign(path)
         if has_own_file(path) and not _is_corrupt(path, "authority"):
             return "completed"
         _archive_corrupt_key(path)
@@ -268,6 +312,9 @@ class CertificateDirectory:
             targets = (archive / (f"{path.name}.{n}" if n else path.name) for n in count())
             path.replace(next(target for target in targets if not exists(target)))
 
+    def _has_certificates(self) -> bool:
+        return not all(map(is_foreign, list_own_files(self.path, "*.cert")))
+
     def _missing_authority_message(self) -> str:
         path = self.path / AUTHORITY_KEY_FILE
         if self._read_trust() is not None:
@@ -275,14 +322,14 @@ class CertificateDirectory:
                 f"cannot sign certificates: CA key {path} does not exist; run this command on the "
                 "machine that has the CA key, and set --dir to its directory"
             )
-        if list_own_files(self.path, "*.cert"):
+        if self._has_certificates():
             return (
                 f"{self.path / _TRUST_FILE} is missing or corrupt; copy it from a node, or use "
                 "another directory to create a new cluster"
             )
         return (
-            f"no CA found in {self.path}; set --dir to the CA directory (.local/certs for `make "
-            f"run`), or create a CA for a new cluster with `dkvctl certs init --dir {self.path}`"
+            f"no CA found in {self.path}; set --dir to the CA directory (.dkv/certs for `dkv "
+            f"local`), or create a CA for a new cluster with `dkvctl certs init --dir {self.path}`"
         )
 
     def certify(
@@ -310,6 +357,7 @@ class CertificateDirectory:
         if self.key_path(name).name.lower() == AUTHORITY_KEY_FILE:
             raise CertificateError(f"the name {name} is reserved for the CA; choose another name")
         self.require_step("start")
+        self.refuse_foreign_files([name])
         old = self.current(name)
         if old is None:
             return self._create_certificate(name, role, days, new_passphrase)
@@ -382,6 +430,7 @@ class CertificateDirectory:
     ) -> IssueResult:
         """Replace a key and its certificate. The old files are renamed to NAME-SERIAL.*."""
         old = self.require_newest(name)
+        self.refuse_foreign_files([name])
         return self._replace_key(old, days, new_passphrase)
 
     def _replace_key(
@@ -425,7 +474,7 @@ class CertificateDirectory:
             # If NAME.cert is missing, the record may not say which public key was revoked. A later
             # `certify` would then take NAME.key for an unused key and certify it again. Rename the
             # key file now to prevent that.
-            if self.current(record.name) is None:
+            if self.current(record.name) is None and not is_foreign(self.key_path(record.name)):
                 self._rename_key(record.name, record.serial)
         append_revocations(self.path, records)
 
@@ -528,10 +577,10 @@ class CertificateDirectory:
         return public
 
     def _read_trust(self) -> Trust | None:
-        """Return the trust file, or None if it is missing or corrupt."""
+        """Return the trust file, or None if it is missing, corrupt or not dkv's."""
         path = self.path / _TRUST_FILE
         try:
-            return load_trust(path) if has_own_file(path) else None
+            return load_trust(path) if has_own_file(path) and not is_foreign(path) else None
         except CorruptFileError:
             return None
 
@@ -559,10 +608,10 @@ class CertificateDirectory:
         return self.path / f"{file_stem(name)}.key"
 
     def current(self, name: str) -> Certificate | None:
-        """Return the certificate in NAME.cert, or None if it is missing or corrupt."""
+        """Return the certificate in NAME.cert, or None if it is missing, corrupt or foreign."""
         authorities = self.trust().authority_keys
         path = self.cert_path(name)
-        if not has_own_file(path):
+        if not has_own_file(path) or is_foreign(path):
             return None
         try:
             return read_certificate(read_file(path), authorities, str(path))

@@ -29,6 +29,7 @@ def provision_cluster(
     nodes: Sequence[str],
     *,
     etcd: bool = False,
+    later_names: Sequence[str] = (),
     get_passphrase: GetPassphrase = lambda _path: None,
     warn: Callable[[str], None] = lambda _line: None,
 ) -> None:
@@ -38,15 +39,18 @@ def provision_cluster(
         path: The CA's directory. It is created if necessary.
         nodes: The node names.
         etcd: Whether to include X.509 certificates for the nodes and the admin.
+        later_names: Names that the caller will certify next. Their files are checked first too.
         get_passphrase: Returns the passphrase of an encrypted key file.
         warn: Receives a line for each name that is skipped because it is revoked.
 
     Raises:
-        CertificateError: The files are inconsistent or cannot be written.
+        CertificateError: The files are inconsistent, are not dkv's, or cannot be written.
     """
     with CertificateDirectory(
         path, now_ms(), get_passphrase, create=True, names=nodes
     ) as directory:
+        directory.refuse_foreign_cluster_files(nodes)
+        directory.refuse_foreign_files(later_names)
         list(ensure_cluster_certificates(directory, nodes))
         for line in describe_revoked(directory, nodes):
             warn(line)
@@ -92,6 +96,7 @@ def renew_certificates(
             )
         has_x509 = exists(directory.path / "etcd-ca.crt")
 
+    directory.refuse_foreign_files(certificate.name for certificate in certificates)
     for certificate in certificates:
         # A revoked key is replaced even without `new_key`.
         new_passphrase = partial(directory.replacement_passphrase, certificate, get_new_passphrase)

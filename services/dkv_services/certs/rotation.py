@@ -99,7 +99,10 @@ def rotate(
         lines = rotation.finish()
     else:
         directory.authority()  # A wrong passphrase must not leave the step begun.
-        lines = rotation.clients() if step == "clients" else rotation.nodes(rotation.plan_nodes())
+        if step == "clients":
+            lines = rotation.clients(rotation.plan_clients())
+        else:
+            lines = rotation.nodes(rotation.plan_nodes())
     with directory.rotation_step(step):
         yield from lines
 
@@ -167,20 +170,33 @@ class _Rotation:
         serial = self._directory.next_serial(old.name)
         return authority.certify(old.name, _public_key(path), old.role, serial, lifetime_days(old))
 
-    def clients(self) -> Iterator[str]:
+    def plan_clients(self) -> list[Certificate]:
+        """Return the old CA's client certificates, after checking the files of those to reissue."""
         directory = self._directory
-        for name, old in sorted(directory.newest_by_name().items()):
-            if old.role not in CLIENT_ROLES or not directory.has_old_issuer(old):
-                continue
-            if self._is_revoked(old):
-                yield f"{directory.cert_path(name)}  not reissued: revoked"
-            elif old.not_after < directory.now_s:
-                yield f"{directory.cert_path(name)}  not reissued: expired"
+        pending = [
+            old
+            for _name, old in sorted(directory.newest_by_name().items())
+            if old.role in CLIENT_ROLES and directory.has_old_issuer(old)
+        ]
+        directory.refuse_foreign_files(old.name for old in pending if not self._skip_reason(old))
+        return pending
+
+    def clients(self, pending: list[Certificate]) -> Iterator[str]:
+        directory = self._directory
+        for old in pending:
+            if reason := self._skip_reason(old):
+                yield f"{directory.cert_path(old.name)}  not reissued: {reason}"
             else:
                 ask = partial(directory.replacement_passphrase, old, self._get_new_passphrase)
-                yield describe_result(directory, directory.rekey(name, None, ask))
+                yield describe_result(directory, directory.rekey(old.name, None, ask))
         if self._x509:
             yield from self._x509.rotate_users(self._revoked)
+
+    def _skip_reason(self, client: Certificate) -> str:
+        """Return why a client's certificate is not reissued, or "" if it is."""
+        if self._is_revoked(client):
+            return "revoked"
+        return "expired" if client.not_after < self._directory.now_s else ""
 
     def plan_nodes(self) -> list[Certificate]:
         """Return the announced certificates to install, after checking that their keys exist."""
@@ -199,6 +215,7 @@ class _Rotation:
                     "restore it from a backup of the CA directory"
                 )
             pending.append(new)
+        directory.refuse_foreign_files(new.name for new in pending)
         return pending
 
     def nodes(self, pending: list[Certificate]) -> Iterator[str]:

@@ -1,13 +1,15 @@
 """Generate keys, and write key and certificate files atomically and durably."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 from nacl import pwhash, secret
 from nacl.public import PrivateKey
 
-from dkv._host.files import FileError
-from dkv._host.output_files import open_output
+from dkv._host.files import FileError, exists, is_dir
+from dkv._host.output_files import open_output, write_atomically
+from dkv._host.shared_directories import find_entry
 from dkv._packing import pack
 from dkv._security.armor import encode_pem
 from dkv._security.errors import CertificateError
@@ -15,6 +17,7 @@ from dkv._security.secrets import KEY_PEM_LABEL, CurvePair, KeyRecord, derive_en
 
 _ARGON2_OPS = pwhash.argon2id.OPSLIMIT_INTERACTIVE
 _ARGON2_MEMORY = pwhash.argon2id.MEMLIMIT_INTERACTIVE
+_GITIGNORE = b"# Created by dkv, because this directory holds private keys.\n*\n"
 
 
 def generate_curve_pair() -> CurvePair:
@@ -65,6 +68,36 @@ def replace_file(path: Path, data: bytes, mode: int) -> None:
         CertificateError: The file cannot be written.
     """
     _write(path, data, mode, replace=True)
+
+
+def create_ignored_directory(path: Path, mode: int = 0o777) -> None:
+    """Create a directory for private keys, which git ignores.
+
+    An existing directory is left alone, because it may hold files that the user commits.
+
+    Args:
+        path: The directory. Missing parents are created too.
+        mode: Its permission bits.
+
+    Raises:
+        OSError: It cannot be created.
+    """
+    try:
+        path.mkdir(mode=mode, parents=True)
+    except OSError:  # For an existing directory, some systems report EACCES or EROFS instead.
+        if not is_dir(path):
+            raise
+    else:
+        add_gitignore(path)
+
+
+def add_gitignore(directory: Path) -> None:
+    """Make git ignore a directory, unless it has a .gitignore. Raise `OSError` if that fails."""
+    path = directory / ".gitignore"
+    if not exists(path, follow_symlinks=False):
+        target = find_entry(path, follow_link=False)
+        with suppress(FileExistsError), write_atomically(target, False, 0o644) as stream:
+            stream.write(_GITIGNORE)
 
 
 def _write(path: Path, data: bytes, mode: int, *, replace: bool) -> None:

@@ -12,7 +12,7 @@ from dkv_services.certs.directory import CertificateDirectory
 from dkv_services.local.console import Console
 from dkv_services.local.logs import Logs
 
-_CLIENT_NAME = "backup-agent"
+AGENT_NAME = "backup-agent"
 _RESTART_DELAY_S = 1.0
 _STOP_TIMEOUT_S = 15.0
 _USAGE_EXIT_CODE = 2
@@ -41,12 +41,12 @@ class LocalAgent:
         logs: Logs,
     ) -> None:
         with CertificateDirectory(certs, now_ms(), console.get_passphrase) as directory:
-            directory.certify(_CLIENT_NAME, "backup")
+            directory.certify(AGENT_NAME, "backup")
         self._command = [
             *command,
             f"--endpoint={','.join(endpoints)}",
-            f"--cert={certs / _CLIENT_NAME}.cert",
-            f"--key={certs / _CLIENT_NAME}.key",
+            f"--cert={certs / AGENT_NAME}.cert",
+            f"--key={certs / AGENT_NAME}.key",
             f"--cacert={certs / 'trust'}",
         ]
         self._console = console
@@ -81,7 +81,7 @@ class LocalAgent:
             if name.startswith("DKV_BACKUP_") or not name.startswith("DKV")
         }
         self._watchdog = ParentWatchdog()
-        with self._logs.open(_CLIENT_NAME) as log:
+        with self._logs.open(AGENT_NAME) as log:
             self._process = subprocess.Popen(
                 self._command,
                 stdin=subprocess.DEVNULL,

@@ -30,7 +30,8 @@ from dkv_actors.runtime.storage.restore_marker import has_data
 from dkv_actors.runtime.storage.watermark import has_older_format
 from dkv_services.admin.bundles import write_bundle
 from dkv_services.certs.provisioning import provision_cluster
-from dkv_services.local.backup_agent import LocalAgent
+from dkv_services.certs.writing import add_gitignore, create_ignored_directory
+from dkv_services.local.backup_agent import AGENT_NAME, LocalAgent
 from dkv_services.local.console import Console, format_dkvctl, format_path, format_waiting
 from dkv_services.local.context import LocalContext
 from dkv_services.local.etcd_ports import LocalEtcd
@@ -52,12 +53,19 @@ _MAX_FAILED_STARTS = 3
 _STOPPED_EXIT_CODES = frozenset((0, -signal.SIGTERM, -signal.SIGKILL))
 
 
+def _create_directory(directory: Path) -> None:
+    """Create the directory if it is missing, and keep its keys and data out of git."""
+    create_ignored_directory(directory)
+    # A directory of this name holds nothing of the user's, even if dkv has not created it as such.
+    if directory.name == ".dkv":
+        add_gitignore(directory)
+
+
 def _lock_directory(directory: Path) -> None:
     """Lock the directory for the lifetime of this process.
 
     Otherwise a second `dkv local` would connect to the first one's nodes and report success.
     """
-    directory.mkdir(parents=True, exist_ok=True)
     lock = open_lock(directory)
     try:
         lock_file(lock)
@@ -85,7 +93,7 @@ def _check_ports(peer_port: int, client_port: int) -> None:
         listen(Address("127.0.0.1", peer_port + offset), "peers", "--peer-port").close()
 
 
-def _ensure_certificates(directory: Path, console: Console) -> None:
+def _ensure_certificates(directory: Path, console: Console, *, has_agent: bool) -> None:
     """Create missing certificates and renew expiring ones."""
     certs = directory / "certs"
     nodes_with_data = [name for name in _NODE_NAMES if exists(directory / name / "log.db")]
@@ -95,7 +103,13 @@ def _ensure_certificates(directory: Path, console: Console) -> None:
             f"missing. Restore {certs}, or start a new cluster with a different --dir. If the "
             "certificates are lost, see docs/troubleshooting.md to recover the data"
         )
-    provision_cluster(certs, _NODE_NAMES, get_passphrase=console.get_passphrase, warn=console.warn)
+    provision_cluster(
+        certs,
+        _NODE_NAMES,
+        later_names=[AGENT_NAME] if has_agent else [],
+        get_passphrase=console.get_passphrase,
+        warn=console.warn,
+    )
 
 
 def check_no_cluster(directory: Path) -> None:
@@ -152,9 +166,10 @@ class LocalCluster:
         directory = directory.resolve()
         if any(has_older_format(directory / name) for name in _NODE_NAMES):
             raise older_format_error(directory, "dkv local --restore backup.dkv")
+        _create_directory(directory)
         _lock_directory(directory)
         _check_ports(peer_port, client_port)
-        _ensure_certificates(directory, console)
+        _ensure_certificates(directory, console, has_agent=bool(agent_command))
         reserved_ports = {
             first + i for first in (peer_port, client_port) for i in range(len(_NODE_NAMES))
         }

@@ -143,6 +143,7 @@ def cluster(
     if hosts and not etcd:
         raise click.UsageError("--host requires --etcd")
     with open_ca(directory, create=True, names=nodes) as ca:
+        ca.refuse_foreign_cluster_files(nodes)
         _print_authority(
             ca, ca.ensure_authority(new_passphrase=lambda: _prompt_new_passphrase(lock))
         )
@@ -226,6 +227,7 @@ def kubernetes(
             _print_issued(ca, ca.certify(client, role or ca.client_role(client), days))
             secrets = render_client_secret(directory, name, namespace, client)
         else:
+            ca.refuse_foreign_cluster_files([*pod_names(name), BACKUP_AGENT])
             _print_authority(
                 ca, ca.ensure_authority(new_passphrase=lambda: _prompt_new_passphrase(lock))
             )
@@ -296,6 +298,7 @@ def node(names: tuple[str, ...], directory: Path, days: int | None) -> None:
     The names must match those in --initial-cluster.
     """
     with open_ca(directory, names=names) as ca:
+        ca.refuse_foreign_files(names)
         for name in names:
             _print_issued(ca, ca.certify(name, "node", days))
 

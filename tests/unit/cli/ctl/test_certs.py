@@ -50,7 +50,7 @@ def test_keys_are_private_and_certificates_are_world_readable(
     certs: CertsCli,
 ) -> None:
     certs.run_ok("node", "n1")
-    modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in certs.path.iterdir()}
+    modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in certs.path.glob("[!.]*")}
     if HAS_FILE_MODES:
         assert modes == {"authority.key": 0o600, "n1.key": 0o600, "n1.cert": 0o644, "trust": 0o644}
 

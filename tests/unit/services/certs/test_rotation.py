@@ -236,3 +236,23 @@ def test_unreadable_key_without_a_certificate_is_not_left_behind(certs: CaFixtur
     (certs.path / "former.key").touch(0)
     with pytest.raises(PermissionError, match=r"former\.key"):
         run(certs, ("finish",))
+
+
+@pytest.mark.parametrize(("step", "name"), [("clients", "admin"), ("nodes", "n2")])
+def test_step_does_not_begin_if_it_would_replace_a_foreign_file(
+    certs: CaFixture, step: str, name: str
+) -> None:
+    run(certs, STEPS[: STEPS.index(step)])
+    (certs.path / f"{name}.cert").rename(certs.path / f"{name}-1.cert")
+    (certs.path / f"{name}.cert").write_text("-----BEGIN CERTIFICATE-----\n")
+    before = certs.files()
+    with pytest.raises(CertificateError, match=f"{name}.cert is not a dkv file"):
+        run(certs, (step,))
+    assert certs.files() == before
+
+
+def test_keys_that_another_tool_has_encrypted_are_replaced(certs: CaFixture) -> None:
+    for name in (*NAMES, "authority"):
+        (certs.path / f"{name}.key").write_bytes(b"\0GITCRYPT\0")
+    run(certs, STEPS)
+    certs.assert_usable(LATER_S)

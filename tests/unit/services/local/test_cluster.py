@@ -9,6 +9,7 @@ import pytest
 from dkv._errors import DkvError, ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
 from dkv._limits import SECOND
+from dkv._security.errors import CertificateError
 from dkv_services.local.cluster import LocalCluster, check_no_cluster
 from dkv_services.local.console import Console
 from dkv_services.local.etcd_ports import LocalEtcd
@@ -26,6 +27,48 @@ def startup_error(directory: Path, client_port: int) -> FatalError:
             console=Console(),
         )
     return caught.value
+
+
+@pytest.mark.parametrize(
+    ("name", "exists", "is_ignored"),
+    [("new", False, True), (".dkv", True, True), (".local", True, False)],
+)
+def test_git_ignores_only_a_directory_of_dkv(
+    tmp_path: Path, name: str, exists: bool, is_ignored: bool
+) -> None:
+    if exists:
+        (tmp_path / name).mkdir()
+    startup_error(tmp_path / name, client_port=2382)
+    assert (tmp_path / name / ".gitignore").exists() == is_ignored
+
+
+def test_own_gitignore_is_kept(tmp_path: Path) -> None:
+    (tmp_path / ".dkv").mkdir()
+    (tmp_path / ".dkv/.gitignore").write_text("*.key\n")
+    startup_error(tmp_path / ".dkv", client_port=2382)
+    assert (tmp_path / ".dkv/.gitignore").read_text() == "*.key\n"
+
+
+@pytest.mark.parametrize("name", ["server.key", "backup-agent.key"])
+def test_foreign_key_is_refused_before_any_certificate_is_created(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr("dkv_services.local.cluster._check_ports", Mock())
+    key = tmp_path / "certs" / name
+    key.parent.mkdir()
+    key.write_text("-----BEGIN PRIVATE KEY-----\n")
+    with pytest.raises(CertificateError, match=f"{name} is not a dkv file"):
+        LocalCluster(
+            tmp_path,
+            peer_port=2380,
+            client_port=3000,
+            etcd_port=0,
+            context_name="local",
+            node_command=(),
+            console=Console(),
+            agent_command=["agent"],
+        )
+    assert list(key.parent.iterdir()) == [key]
 
 
 def test_overlapping_ports_are_rejected(tmp_path: Path) -> None:
