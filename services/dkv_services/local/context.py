@@ -40,6 +40,7 @@ class LocalContext:
         options: The options with which `dkvctl` reaches this cluster, whatever the current context
             and the environment variables are.
         note: Whether `dkvctl` and `Client()` use this cluster by default, and if not, what to do.
+            It also names the cluster in another directory that had the context until now, if any.
     """
 
     def __init__(self, context: Context, bundle: Path | None) -> None:
@@ -53,8 +54,9 @@ class LocalContext:
             self.options = f"--certs {format_path(certs)} --endpoint {endpoints}"
             exports = f"DKVCTL_CERTS={shlex.quote(str(certs))} DKVCTL_ENDPOINT={endpoints}"
         variables = " ".join(name for name in VARIABLES.values() if name in os.environ)
+        replaced = None
         try:
-            self._save(context)
+            replaced = self._save(context)
             self.options = f"--context {context.name}"
             if not current_name() or read_if_exists(context_path(current_name())) is None:
                 use_context(context.name)
@@ -74,6 +76,12 @@ class LocalContext:
             )
         else:
             self.note = "dkvctl and Python's Client() also use this cluster without any options."
+        if replaced and replaced.cacert != context.cacert:
+            directory = Path(replaced.cacert).parent.parent  # It is DIRECTORY/certs/trust.
+            self.note += (
+                f"\nThe context {context.name} has switched to this cluster from the one in "
+                f"{format_path(directory)}."
+            )
 
     def close(self) -> None:
         """Let the next local cluster replace the context."""
@@ -81,8 +89,11 @@ class LocalContext:
             os.close(self._lock)
             self._lock = None
 
-    def _save(self, context: Context) -> None:
+    def _save(self, context: Context) -> Context | None:
         """Make the saved context of this name equal to `context`.
+
+        Returns:
+            The local cluster's context that this has replaced, if any.
 
         Raises:
             Misconfigured: The name is taken, or the file cannot be written.
@@ -104,11 +115,13 @@ class LocalContext:
         text = read_if_exists(path)
         if text is None or _is_marked(name, text):
             save_context(context, {_MARK_FIELD: _checksum(context)})
-        elif parse_context(name, text) != context:
+            return parse_context(name, text) if text else None
+        if parse_context(name, text) != context:
             raise Misconfigured(
                 f"the context {name} has other settings; `dkvctl context delete {name}` frees "
                 "that name for the next start"
             )
+        return None
 
 
 def _checksum(context: Context) -> int:

@@ -33,6 +33,17 @@ def test_context_passes_to_the_next_cluster() -> None:
         assert (find_context("local"), current_name()) == (context, "local")
 
 
+def test_cluster_that_had_the_context_is_named(config: Path) -> None:
+    first, second = (
+        FIRST._replace(cacert=str(config.parent / name / "certs/trust")) for name in ("old", ".dkv")
+    )
+    assert "switched" not in start_and_stop(first).note
+    assert "switched" not in start_and_stop(first._replace(endpoints=("127.0.0.1:4000",))).note
+    assert start_and_stop(second).note.splitlines()[1:] == [
+        "The context local has switched to this cluster from the one in old."
+    ]
+
+
 def test_running_cluster_keeps_its_context() -> None:
     with closing(LocalContext(FIRST, None)):
         assert start_and_stop(SECOND).options == "--bundle /b/admin.dkvkey"
