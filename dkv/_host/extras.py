@@ -29,8 +29,8 @@ def require_backup_extra(feature: str, module: str) -> None:
 def missing_extra(feature: str, extra: str) -> str:
     """Return a message that says how to install an extra.
 
-    It names the source directory, not the package: dkv is not published on PyPI, so installing it
-    by name could fetch somebody else's code.
+    It names a path, not the package: dkv is not published on PyPI, so installing it by name
+    could fetch somebody else's code.
 
     Args:
         feature: What the user tried to use, such as "the dashboard".
@@ -38,5 +38,5 @@ def missing_extra(feature: str, extra: str) -> str:
     """
     return (
         f"{feature} requires optional packages that are not installed; run `pip install "
-        f"'.[{extra}]'` in the dkv source directory"
+        f"'.[{extra}]'` in the dkv source directory, or replace the dot with its wheel's path"
     )
