@@ -2,6 +2,6 @@ apiVersion: v2
 name: dkv
 description: A replicated key-value store for configuration, locks, leader election and service discovery
 type: application
-version: 1.3.1
-appVersion: "1.3.1"
+version: 1.4.0
+appVersion: "1.4.0"
 kubeVersion: ">=1.27.0-0"

@@ -1,5 +1,5 @@
 # frozen_string_literal: true
 
 module Dkv
-  VERSION = "1.3.1"
+  VERSION = "1.4.0"
 end
