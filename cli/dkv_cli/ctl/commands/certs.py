@@ -531,7 +531,7 @@ def _print_authority(directory: CertificateDirectory, action: str) -> None:
     trust = directory.path / "trust"
     # "created" is a new CA, and "completed" is an existing CA key that had no trust file yet.
     if action in ("created", "completed"):
-        click.echo(f"{key}  CA private key; keep it secret and do not copy it to any node")
+        click.echo(f"{key}  CA private key; keep it secret and out of git, and copy it to no node")
         action = "created"
     click.echo(f"{trust}  {action or 'unchanged'}: trust file; every node and client needs a copy")
 
