@@ -6,9 +6,11 @@ is described only by its class and code, and exceptions are not recorded as even
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from contextvars import Context
 from typing import Any
 
 from opentelemetry import trace
+from opentelemetry.context import attach, get_current
 from opentelemetry.trace import Span, SpanKind, StatusCode
 
 from dkv import __version__
@@ -68,6 +70,10 @@ class Spans:
     def detach(self) -> AbstractContextManager[object]:
         """Return a context manager in which there is no current span."""
         return trace.use_span(trace.INVALID_SPAN)
+
+    def continue_trace_in(self, context: Context) -> None:
+        """Make the current span and baggage current in another context too."""
+        context.run(attach, get_current())
 
     def pipeline(self, begin: BeginCall, run: RunUntil) -> tuple[BeginCall, RunUntil]:
         """Wrap the two functions through which a `Pipeline` makes its calls."""

@@ -7,7 +7,7 @@ done both, `_spans.py` is not loaded, so merely installing the package costs not
 import sys
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, TypeVar
 
 from dkv._host.clock import monotonic_s
@@ -49,6 +49,20 @@ def _look_up_provider() -> None:
         from dkv.client._spans import Spans
 
         _spans = Spans()
+
+
+def copy_trace_context() -> Context:
+    """Return a context for another thread's work, which continues the caller's trace.
+
+    It has none of the caller's other variables. They may refer to an error, as Sentry's do, and
+    the other thread would run the application's cleanups if it were the last to drop that.
+    """
+    context = Context()
+    if TRACING_API in sys.modules:
+        context.run(_is_traced.set, _is_traced.get())
+        if spans := active_spans():
+            spans.continue_trace_in(context)
+    return context
 
 
 @contextmanager

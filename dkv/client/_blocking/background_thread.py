@@ -12,7 +12,6 @@ import weakref
 from _thread import RLock
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextvars import Context, copy_context
 from functools import partial
 from typing import Generic, TypeVar, TypeVarTuple
 
@@ -35,7 +34,7 @@ from dkv.client._concurrency.tasks import start_task
 from dkv.client._concurrency.uwsgi import check_uwsgi_options
 from dkv.client._engine.connections import open_pipe
 from dkv.client._engine.core import closed_error
-from dkv.client._tracing import TRACING_API
+from dkv.client._tracing import copy_trace_context
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -264,8 +263,7 @@ class _Job(Generic[T]):
     def __init__(self, thread: _LoopThread, work: Callable[[], Awaitable[T]]) -> None:
         self._thread = thread
         self._work = work
-        # The caller's context variables include its OpenTelemetry span.
-        self._context = copy_context() if TRACING_API in sys.modules else Context()
+        self._context = copy_trace_context()
         self._task: asyncio.Task[T] | None = None
         self.finished = SharedEvent()
         # The list holds at most one result, which may be None.

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator
+from contextvars import ContextVar, copy_context
 
 import pytest
 from opentelemetry import trace
@@ -9,7 +10,8 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from dkv.client import ConditionFailed
+from dkv import lowlevel
+from dkv.client import ConditionFailed, background_work
 from dkv.client import _tracing as tracing
 from dkv.recipes import AsyncLeaderTask, AsyncWorkQueue
 from dkv.testing import MemoryCluster
@@ -58,6 +60,23 @@ def test_blocking_calls_are_traced(cluster: MemoryCluster, exporter: InMemorySpa
         kv.put("secret key", "secret value", expected=0)
     kv.lock("job", value="secret").acquire()
     check_put_failure_and_lock(exporter.get_finished_spans())
+
+
+def test_background_thread_gets_only_the_callers_trace(cluster: MemoryCluster) -> None:
+    """It would otherwise keep Sentry's last error alive, and at last run its cleanups."""
+
+    async def describe_context() -> tuple[object, ...]:
+        return trace.get_current_span(), bool(tracing.active_spans()), last_error.get(None)
+
+    def call() -> None:
+        last_error.set(ValueError())
+        assert background.run(describe_context) == (trace.get_current_span(), True, None)
+        with background_work():
+            assert background.run(describe_context) == (trace.INVALID_SPAN, False, None)
+
+    last_error: ContextVar[Exception] = ContextVar("last_error")
+    background = lowlevel.background_runner(cluster.client())
+    copy_context().run(call)
 
 
 def test_async_calls_are_traced(cluster: MemoryCluster, exporter: InMemorySpanExporter) -> None:
