@@ -327,6 +327,11 @@ class CertificateDirectory:
                 f"{self.path / _TRUST_FILE} is missing or corrupt; copy it from a node, or use "
                 "another directory to create a new cluster"
             )
+        if is_foreign(self.path / _TRUST_FILE):
+            return (
+                f"{self.path / _TRUST_FILE} is not a dkv file, or is damaged; decrypt it if it is "
+                "encrypted, or set --dir to the CA directory"
+            )
         return (
             f"no CA found in {self.path}; set --dir to the CA directory (.dkv/certs for `dkv "
             f"local`), or create a CA for a new cluster with `dkvctl certs init --dir {self.path}`"
@@ -474,7 +479,8 @@ class CertificateDirectory:
             # If NAME.cert is missing, the record may not say which public key was revoked. A later
             # `certify` would then take NAME.key for an unused key and certify it again. Rename the
             # key file now to prevent that.
-            if self.current(record.name) is None and not is_foreign(self.key_path(record.name)):
+            key = self.key_path(record.name)
+            if self.current(record.name) is None and not is_foreign(key, if_unreadable=True):
                 self._rename_key(record.name, record.serial)
         append_revocations(self.path, records)
 
@@ -574,7 +580,11 @@ class CertificateDirectory:
             if record.key == public:  # The key was revoked and its certificate deleted.
                 path.replace(self.key_path(f"{name}-{record.serial}"))
                 return None
-        return public
+        # `revoke` leaves a key in place if it cannot tell that it is dkv's.
+        for record in read_revocations(self.path):
+            if record.name == name and self.is_name_revoked(name):
+                self._rename_key(name, record.serial)
+        return public if has_own_file(path) else None
 
     def _read_trust(self) -> Trust | None:
         """Return the trust file, or None if it is missing, corrupt or not dkv's."""

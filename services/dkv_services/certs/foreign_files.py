@@ -30,12 +30,12 @@ def refuse_if_foreign(path: Path) -> None:
         raise CertificateError(f"{error}; choose another --dir, or move the file away") from error
 
 
-def is_foreign(path: Path) -> bool:
-    """Return whether a file is known not to be dkv's. One that cannot be read may be."""
+def is_foreign(path: Path, *, if_unreadable: bool = False) -> bool:
+    """Return whether a file exists and is not dkv's, or `if_unreadable` if that is unknown."""
     try:
         return _has_foreign_content(path)
     except FileError:
-        return False
+        return if_unreadable
 
 
 def _has_foreign_content(path: Path) -> bool:

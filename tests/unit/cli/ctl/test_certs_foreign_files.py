@@ -27,11 +27,11 @@ def write(certs: CertsCli, name: str, content: bytes = PEM) -> Path:
     return path
 
 
-def assert_refused(certs: CertsCli, command: str, name: str) -> None:
+def assert_refused(certs: CertsCli, command: str, name: str, advice: str = "choose") -> None:
     before = certs.read_files()
     result = certs.run(*command.split())
     assert result.code == Exit.USAGE
-    assert f"{certs.file(name)} is not a dkv file, or is damaged; choose another" in result.stderr
+    assert f"{certs.file(name)} is not a dkv file, or is damaged; {advice}" in result.stderr
     assert certs.read_files() == before
 
 
@@ -134,6 +134,34 @@ def test_revocation_leaves_foreign_files_in_place(certs: CertsCli, has_certifica
     revoke(certs, "admin")
     certs.run_ok("cluster", "n1")  # It skips a revoked name.
     assert key.read_bytes() == PEM
+
+
+@pytest.mark.usefixtures("enforced_permissions")
+@pytest.mark.parametrize("state", ["encrypted", "unreadable"])
+def test_revoked_key_that_was_left_in_place_is_not_certified_again(
+    certs: CertsCli, state: str
+) -> None:
+    certs.run_ok("init")
+    certs.run_ok("client", "web")
+    (certs.path / "web.cert").unlink()
+    key = certs.path / "web.key"
+    revoked = key.read_bytes()
+    if state == "encrypted":
+        key.write_bytes(GIT_CRYPT)
+    else:
+        key.chmod(0)
+    revoke(certs, "web")
+    key.chmod(0o600)
+    key.write_bytes(revoked)
+    certs.run_ok("client", "web")
+    assert key.read_bytes() != revoked
+
+
+def test_encrypted_ca_is_not_reported_as_missing(certs: CertsCli) -> None:
+    certs.run_ok("cluster", "n1")
+    for name in certs.read_files():
+        write(certs, name, GIT_CRYPT)
+    assert_refused(certs, "client web", "trust", "decrypt it")
 
 
 def test_encrypted_key_of_a_certificate_can_be_replaced(certs: CertsCli) -> None:
