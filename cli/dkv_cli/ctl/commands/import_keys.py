@@ -34,29 +34,45 @@ _MAX_LISTED_KEYS = 3  # An error message lists at most this many keys.
     "skipped.",
 )
 @click.option(
+    "--hidden",
+    is_flag=True,
+    help="Also import hidden files and directories, and symlinks to hidden files. They often "
+    "contain secrets.",
+)
+@click.option(
     "--dry-run",
     is_flag=True,
     help="Validate the input and report what would be skipped, without writing any keys.",
 )
 @click.pass_obj
 def import_keys(
-    global_options: GlobalOptions, path: Path, prefix: bytes, if_absent: bool, dry_run: bool
+    global_options: GlobalOptions,
+    path: Path,
+    prefix: bytes,
+    if_absent: bool,
+    hidden: bool,
+    dry_run: bool,
 ) -> None:
     """Import keys from the directory or file PATH.
 
-    For a directory, each file's relative path becomes a key and its contents the value. A file must
-    contain JSON lines, as written by `dkvctl export` or `dkvctl list -o jsonl`. If PATH is -, reads
-    JSON lines from standard input.
+    For a directory, each file's relative path becomes a key and its contents the value. Files and
+    directories below it whose names start with a dot, such as .git and .env, are left out unless
+    --hidden is set.
+
+    A file must contain JSON lines, as written by `dkvctl export` or `dkvctl list -o jsonl`. If PATH
+    is -, reads JSON lines from standard input.
 
     Existing keys are overwritten unless --if-absent is set.
 
-    Oversized or unreadable items, symlinks that point outside the directory, and existing keys
-    attached to a lease are reported and skipped. A truncated export file is rejected before
-    anything is written, but in a pipe, truncation is detected only at the end. An import is safe to
-    repeat.
+    Oversized or unreadable items, and existing keys attached to a lease, are reported and skipped.
+    So are symlinks that point outside the directory, to a directory, or without --hidden to a
+    hidden path. A truncated export file is rejected before anything is written, but in a pipe,
+    truncation is detected only at the end. An import is safe to repeat.
     """
     with ProgressBar() as bar:
-        importer = Importer(bar, prefix=prefix, dry_run=dry_run, if_absent=if_absent)
+        importer = Importer(
+            bar, prefix=prefix, dry_run=dry_run, if_absent=if_absent, include_hidden=hidden
+        )
         try:
             asyncio.run(importer.run(global_options.client_options(), path))
         except KeyboardInterrupt:

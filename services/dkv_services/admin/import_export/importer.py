@@ -8,7 +8,6 @@ written. Only if that fails does a read-only transaction find out which of them 
 """
 
 import asyncio
-import os
 from collections.abc import AsyncIterable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -17,7 +16,11 @@ from dkv._errors import Code
 from dkv._host.files import open_input
 from dkv._limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH, MIB
 from dkv.client import AsyncClient, Do, If, Invalid, RequestError, Uncertain
-from dkv_services.admin.import_export.directory_source import read_directory
+from dkv_services.admin.import_export.directory_source import (
+    DirectoryWalk,
+    HiddenEntries,
+    read_directory,
+)
 from dkv_services.admin.import_export.export_format import (
     ExportProblem,
     KeyValue,
@@ -29,7 +32,7 @@ from dkv_services.admin.import_export.progress import ProgressReporter
 from dkv_services.admin.import_export.read_ahead import ReadAhead
 from dkv_services.formatting.text import escape, format_count
 
-Input = KeyValue | SkippedItem | ExportProblem
+Input = KeyValue | SkippedItem | HiddenEntries | ExportProblem
 
 # No member's value limit is lower, so a value that a member may reject is a batch of its own.
 _MAX_BATCH_BYTES = MAX_MESSAGE_BYTES
@@ -44,16 +47,20 @@ _LEASED_REASON = (
 )
 _EXISTS_REASON = "key already exists with a different value, and --if-absent is set"
 _CHANGED_REASON = "key was changed or deleted during the import; run the import again"
+_NO_FILES_REASON = "the directory contains no files"
+_ONLY_HIDDEN_REASON = f"{_NO_FILES_REASON} outside its hidden entries, which need --hidden"
 
 
 class Importer:
     """Runs one import. The attributes hold its result, even after an interruption.
 
     Args:
-        progress: Receives progress updates, and a note for each skipped input.
+        progress: Receives progress updates, a note for each skipped input, and one for all hidden
+            entries that are left out.
         prefix: Prepended to every key.
         dry_run: Count and check the keys without writing them.
         if_absent: Keep the values of existing keys.
+        include_hidden: Also import the entries of a directory whose names start with a dot.
 
     Attributes:
         put_count: The number of keys that were imported, or would be in a dry run.
@@ -72,6 +79,7 @@ class Importer:
         prefix: bytes = b"",
         dry_run: bool = False,
         if_absent: bool = False,
+        include_hidden: bool = False,
     ) -> None:
         self.put_count = 0
         self.unchanged_count = 0
@@ -84,6 +92,7 @@ class Importer:
         self._prefix = prefix
         self._dry_run = dry_run
         self._if_absent = if_absent
+        self._include_hidden = include_hidden
         self._total_keys: int | None = None
         self._keys_in_flight: set[bytes] = set()
         self._bytes_in_flight = 0
@@ -135,10 +144,14 @@ class Importer:
 
     # -- reading, in the thread of `ReadAhead` ---------------------------------------------------
     def _read_directory(self, path: Path, limits: SizeLimits) -> Iterator[Input]:
-        self._total_keys = sum(len(files) for _, _, files in os.walk(path))
-        yield from read_directory(path, self._prefix, limits)
-        if not self._total_keys:
-            yield ExportProblem("the directory contains no files")
+        walk = DirectoryWalk(path, include_hidden=self._include_hidden)
+        path_count = sum(1 for _path in walk)
+        self._total_keys = path_count + len(walk.listing_errors)
+        if walk.hidden.total:
+            yield walk.hidden
+        yield from read_directory(path, self._prefix, limits, include_hidden=self._include_hidden)
+        if not path_count:
+            yield ExportProblem(_ONLY_HIDDEN_REASON if walk.hidden.total else _NO_FILES_REASON)
 
     def _read_file(self, path: Path, limits: SizeLimits) -> Iterator[Input]:
         with open_input(path) as file:
@@ -184,6 +197,8 @@ class Importer:
                 # Printing is slower than reading, so a run of skipped inputs never waits for the
                 # source. It would hold up the batches in flight, and Ctrl-C.
                 await asyncio.sleep(0)
+            elif isinstance(item, HiddenEntries):
+                self._progress.note(_describe_hidden(item))
             else:
                 self.source_problem = item.reason
         return items
@@ -290,6 +305,14 @@ async def _are_all_stored(client: AsyncClient, batch: list[KeyValue]) -> bool:
     have_no_lease = Do.txn([If.lease(key) == 0 for key, _value in batch])
     outcome = await client.txn(then=[have_values, have_no_lease], consistency="linearizable")
     return all(outcome.results)
+
+
+def _describe_hidden(hidden: HiddenEntries) -> str:
+    count = format_count(hidden.total, "hidden entry", "hidden entries")
+    names = ", ".join(hidden.first_names)
+    if hidden.total > len(hidden.first_names):
+        names += ", ..."
+    return f"left out {count} ({names}); to import hidden entries, add --hidden"
 
 
 def _may_be_due_to_one_key(error: RequestError) -> bool:

@@ -21,8 +21,10 @@ from dkv.client._results import Response
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
+from dkv_cli.progress import ProgressBar
 from dkv_services.admin.import_export.export_format import KeyValue
 from dkv_services.admin.import_export.importer import Importer
+from dkv_services.formatting.text import escape
 from tests.support.backup.sample_backup import BACKUP
 
 
@@ -86,6 +88,53 @@ def test_import_overwrites_values_unless_if_absent_is_set(ctl: Ctl, tmp_path: Pa
         assert ctl.keys() == keys
     assert ctl.lines(f"import {tmp_path}") == ["imported 3 keys"]
     assert set(ctl.keys().values()) == {b"v"}
+
+
+def test_import_leaves_out_hidden_entries_with_one_note(ctl: Ctl, tmp_path: Path) -> None:
+    (tmp_path / ".git").mkdir()
+    (tmp_path / "db").mkdir()
+    hidden = [".git/config", ".git/HEAD", ".a\u202e", ".b", ".c", "db/.d", "db/.e"]
+    for name in [*hidden, "db/port"]:
+        (tmp_path / name).write_text("v")
+    names = f".a\\u202e, .b, .c, .git, {escape(os.path.join('db', '.d'))}, ..."
+    note = f"left out 6 hidden entries ({names}); to import hidden entries, add --hidden\n"
+    for option, keys in (("--dry-run", {}), ("", {b"db/port": b"v"})):
+        result = ctl.run(f"-o json import {tmp_path} {option}")
+        assert json.loads(result.stdout) == {"put": 1, "skipped": 0}
+        assert result.stderr == note
+        assert ctl.keys() == keys
+    assert not ctl.run(f"import {tmp_path} --hidden").stderr
+    assert set(ctl.keys()) == {name.encode() for name in [*hidden, "db/port"]}
+
+
+def test_import_says_that_a_directory_has_only_hidden_entries(ctl: Ctl, tmp_path: Path) -> None:
+    (tmp_path / ".env").write_text("v")
+    note, error = ctl.run(f"import {tmp_path}", Exit.USAGE).stderr.splitlines()
+    assert note.startswith("left out 1 hidden entry (.env);")
+    assert "contains no files outside its hidden entries, which need --hidden" in error
+
+
+def test_import_keeps_json_lines_whose_keys_look_hidden(ctl: Ctl, tmp_path: Path) -> None:
+    file = tmp_path / ".lines"
+    file.write_text('{"key": ".git/config", "value": "v"}')
+    assert not ctl.run(f"import {file}").stderr
+    assert ctl.keys() == {b".git/config": b"v"}
+
+
+@pytest.mark.posix("needs symbolic links")
+@pytest.mark.parametrize(("option", "total"), [("", 4), ("--hidden", 5)])
+def test_progress_of_an_import_ends_at_its_total(
+    ctl: Ctl, tmp_path: Path, enforced_permissions: None, option: str, total: int
+) -> None:
+    (tmp_path / ".git").mkdir()
+    (tmp_path / ".git/config").write_text("v")
+    (tmp_path / "a-link").symlink_to(".git/config")
+    (tmp_path / "a-linked-directory").symlink_to(".git")
+    (tmp_path / "file").write_text("v")
+    (tmp_path / "unreadable").mkdir(mode=0)
+    with patch.object(ProgressBar, "show") as show:
+        counts = json.loads(ctl.run(f"-o json import {tmp_path} {option}", Exit.FAILED).stdout)
+    assert show.call_args.args[2] == counts["put"] + counts["skipped"] == total
 
 
 def test_export_is_imported_completely_or_not_at_all(ctl: Ctl, tmp_path: Path) -> None:

@@ -32,9 +32,15 @@ from tests.support.waiting import WAIT_TIMEOUT_S, async_wait_until, wait_until
 LIMITS = SizeLimits(key_bytes=20, value_bytes=10)
 
 
-def _walk(directory: Path, prefix: bytes = b"") -> dict[Any, Any]:
+def _walk(directory: Path, prefix: bytes = b"", **options: bool) -> dict[Any, Any]:
     """Map each imported key (bytes) to its value, and each skipped name (str) to the reason."""
-    return dict(read_directory(directory, prefix, LIMITS))
+    return dict(read_directory(directory, prefix, LIMITS, **options))
+
+
+def _create_files(directory: Path, *names: str) -> None:
+    for name in names:
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(b"v")
 
 
 # Directories
@@ -43,8 +49,48 @@ def _walk(directory: Path, prefix: bytes = b"") -> dict[Any, Any]:
 def test_relative_paths_become_keys(tmp_path: Path) -> None:
     (tmp_path / "a" / "b").mkdir(parents=True)
     (tmp_path / "a" / "b" / "c").write_bytes(b"\xff\0")
-    (tmp_path / ".hidden").write_bytes(b"")
-    assert _walk(tmp_path, b"p/") == {b"p/a/b/c": b"\xff\0", b"p/.hidden": b""}
+    (tmp_path / "empty").write_bytes(b"")
+    assert _walk(tmp_path, b"p/") == {b"p/a/b/c": b"\xff\0", b"p/empty": b""}
+
+
+def test_hidden_entries_are_left_out_at_any_depth_below_the_directory(tmp_path: Path) -> None:
+    directory = tmp_path / ".named"
+    names = {"a.b/c.d", ".env", "..two", ".git/config", "a.b/.env", "a.b/.dkv/ca.key"}
+    _create_files(directory, *names)
+    assert set(_walk(directory)) == {b"a.b/c.d"}
+    assert set(_walk(directory, include_hidden=True)) == set(map(str.encode, names))
+
+
+@pytest.mark.posix("needs symbolic links")
+def test_symlinks_to_hidden_files_are_skipped(tmp_path: Path) -> None:
+    directory = tmp_path / ".named"
+    _create_files(directory, "a/file", ".git/config", "a/.env", "..data/.env")
+    hidden = {
+        "notes": ".git/config",
+        "absolute": directory / ".git/config",
+        "chain": "notes",
+        "nested": "a/.env",
+        "a/up": "../.git/config",
+        "indirect": "git/config",
+        "mounted": "..data/.env",
+    }
+    for name, target in (hidden | {"git": ".git", "plain": directory / "a/file"}).items():
+        (directory / name).symlink_to(target)
+    expected = {b"a/file": b"v", b"plain": b"v", "git": "symlink points to a directory"}
+    reason = "symlink points to a hidden path, which only --hidden imports"
+    assert _walk(directory) == expected | dict.fromkeys(hidden, reason)
+    everything = _walk(directory, include_hidden=True)
+    assert [everything[name.encode()] for name in hidden] == len(hidden) * [b"v"]
+
+
+@pytest.mark.posix("needs symbolic links")
+def test_mounted_config_map_gives_each_key_once(tmp_path: Path) -> None:
+    _create_files(tmp_path / "..2027_01_04", "port", "db/host")
+    (tmp_path / "..data").symlink_to("..2027_01_04")
+    for name in ("port", "db"):
+        (tmp_path / name).symlink_to(f"..data/{name}")
+    assert _walk(tmp_path) == {b"port": b"v", "db": "symlink points to a directory"}
+    assert _walk(tmp_path / "..data") == {b"port": b"v", b"db/host": b"v"}
 
 
 @linux_only("file names that are not UTF-8")
