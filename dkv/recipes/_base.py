@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from functools import partial
-from types import CodeType
+from types import CodeType, TracebackType
 from typing import Any, Self
 
 from dkv import _timers, lowlevel
@@ -127,6 +127,13 @@ def describe_error(error: BaseException) -> str:
     message = f": {error}" if isinstance(error, DkvError) else ""
     stack = "".join(traceback.format_tb(error.__traceback__)).rstrip()
     return f"{type(error).__name__}{message}\n{stack}"
+
+
+def to_exc_info(
+    error: BaseException,
+) -> tuple[type[BaseException], BaseException, TracebackType | None]:
+    """Return an error as `exc_info`. `logging` would ignore the error itself if it is falsy."""
+    return type(error), error, error.__traceback__
 
 
 async def invoke(function: Callable[..., Any], *args: object) -> Any:

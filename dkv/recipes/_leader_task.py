@@ -37,6 +37,7 @@ from dkv.recipes._base import (
     check_has_run,
     logger,
     to_bytes,
+    to_exc_info,
     to_text,
 )
 from dkv.recipes._blocking import (
@@ -205,7 +206,9 @@ class AsyncLeaderTask(AsyncFunctionRecipe):
         return self._restart_delay
 
     def _log_failure(self, error: BaseException) -> None:
-        logger.error("the function of %s has failed", self._description, exc_info=error)
+        logger.error(
+            "the function of %s has failed", self._description, exc_info=to_exc_info(error)
+        )
 
 
 class LeaderTask(FunctionRecipe[AsyncLeaderTask]):

@@ -38,6 +38,7 @@ from dkv.recipes._base import (
     invoke,
     logger,
     name_prefix,
+    to_exc_info,
     to_text,
 )
 from dkv.recipes._function_recipe import AsyncFunctionRecipe, BaseLeadership
@@ -411,7 +412,9 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         return replace(claim, outcome="succeeded")
 
     def _log_failure(self, error: BaseException) -> None:
-        logger.error("%s: %s has failed", self._description, self._claim, exc_info=error)
+        logger.error(
+            "%s: %s has failed", self._description, self._claim, exc_info=to_exc_info(error)
+        )
 
     # -- warning of what lasts -------------------------------------------------------------------
     async def _warn_if_overdue(self, claim: Attempt) -> None:

@@ -27,6 +27,7 @@ from dkv.recipes._base import (
     check_seconds,
     invoke,
     logger,
+    to_exc_info,
 )
 from dkv.recipes._work_queue.claim import Claim, release_all
 from dkv.recipes._work_queue.claimer import FreeSlots
@@ -155,7 +156,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
             logger.warning("%s cannot finish %r: %s", self._description, job, error)
 
     def _log_failure(self, job: AsyncJob, error: BaseException) -> None:
-        logger.error("%r failed", job, exc_info=error)
+        logger.error("%r failed", job, exc_info=to_exc_info(error))
 
     async def _handle(self, job: AsyncJob, claim: Claim) -> None:
         task = asyncio.current_task()

@@ -37,6 +37,13 @@ class Panic(BaseException):
     """Like `gevent.Timeout`, or the panic of a Rust extension."""
 
 
+class FalsyError(Exception):
+    """Like an error that is also the list of its causes, and has none."""
+
+    def __len__(self) -> int:
+        return 0
+
+
 class TrioCancelled(BaseException):
     """Stands in for `trio.Cancelled`."""
 
@@ -49,6 +56,7 @@ def group(*members: BaseException) -> BaseException:
 # a failure, or an exception leaves the event loop. None marks the end of that task alone.
 RULES = [
     (ValueError(), "retried", "failure"),
+    (FalsyError(), "retried", "failure"),
     (group(ValueError(), group(KeyError())), "retried", "failure"),
     (KeyboardInterrupt(), "released", KeyboardInterrupt()),
     (SystemExit(), "released", SystemExit()),

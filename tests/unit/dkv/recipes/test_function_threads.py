@@ -18,6 +18,7 @@ from dkv.client._concurrency.gevent_compat import SharedEvent
 from dkv.recipes import Cache, LeaderTask, ScheduledTask, WorkQueue
 from dkv.testing import MemoryCluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.unit.dkv.recipes.test_failures import FalsyError
 
 DAY = 86_400
 RECIPES = ["worker", "scheduled task", "leader task", "cache"]
@@ -90,7 +91,7 @@ class Trial:
         """Treat a failure as Sentry does: read all variables, and keep the error in the context."""
         if record.levelno == logging.ERROR:
             self.record("log")
-            self.messages.append(record.getMessage())
+            self.messages.append(logging.Formatter().format(record))
             if record.exc_info and (error := record.exc_info[1]):
                 last_error.set(error)
                 frames = traceback.walk_tb((error.__cause__ or error).__traceback__)
@@ -139,6 +140,16 @@ def test_error_is_logged_and_freed_on_the_functions_thread(
     trial.run(recipe, causes[cause])
     assert trial.events == [("log", True), ("cleanup", True)]
     assert MESSAGES[recipe] in trial.messages[0]
+
+
+@pytest.mark.parametrize("recipe", ["worker", "scheduled task", "leader task"])
+def test_falsy_error_is_logged_with_its_traceback(trial: Trial, recipe: str) -> None:
+    def fail_with_falsy_error() -> None:
+        raise FalsyError("no rows")
+
+    trial.run(recipe, fail_with_falsy_error)
+    assert "in fail_with_falsy_error" in trial.messages[0]
+    assert trial.messages[0].endswith("FalsyError: no rows")
 
 
 @pytest.mark.parametrize("cause", ["request", "block"])
