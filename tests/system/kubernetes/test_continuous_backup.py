@@ -62,9 +62,16 @@ def _restore_values(timeline: str) -> str:
     return f"restore.url={URL},restore.timeline={timeline},restore.until={until:%Y-%m-%dT%H:%M:%SZ}"
 
 
-def _reconfigure_unready_pods(dkv: Namespace, *values: str) -> None:
-    dkv.upgrade(*values, wait=False)
+def _start_repair(dkv: Namespace, *values: str) -> None:
+    """Follow "Repair pods that have wrong values" in the chart's reference, up to the deletion."""
+    dkv.upgrade("updateStrategy=OnDelete", *values, wait=False)
     dkv.remove_pods(*INITIAL_MEMBERS)
+    eventually(lambda: dkv.get("pod", *INITIAL_MEMBERS), "the new pods exist")
+
+
+def _finish_repair(dkv: Namespace) -> None:
+    dkv.kubectl("wait", "--for=condition=Ready", "pod", *INITIAL_MEMBERS, "--timeout=5m")
+    dkv.upgrade("updateStrategy=RollingUpdate")
 
 
 def _assert_serves_nobody(dkv: Namespace, waiting_pods: tuple[str, ...]) -> None:
@@ -100,7 +107,8 @@ def test_deleted_namespace_comes_back_from_the_bucket(
     _abandon_a_restore_that_cannot_start(new, *values, _restore_values(timeline))
     _create_secrets(new, s3_variables)
     new.kubectl("create", "secret", "generic", "dkv-identity", "--from-file=identity")
-    _reconfigure_unready_pods(new, _restore_values(timeline), "restore.identitySecret=dkv-identity")
+    _start_repair(new, _restore_values(timeline), "restore.identitySecret=dkv-identity")
+    _finish_repair(new)
     new.wait_healthy()
     _lose_volumes_before_the_deadline(new)
     # A restored pod must restart without the identity, although there is a newer timeline.
@@ -120,7 +128,8 @@ def _abandon_a_restore_that_cannot_start(dkv: Namespace, *values: str) -> None:
     dkv.apply_secrets()
     dkv.install_chart(*values, wait=False)
     eventually(lambda: dkv.get("pod", *INITIAL_MEMBERS), "the pods exist")
-    _reconfigure_unready_pods(dkv, "restore.url=,restore.until=,restore.timeline=")
+    # These pods never become ready, so only the next repair switches the strategy back.
+    _start_repair(dkv, "restore.url=,restore.until=,restore.timeline=")
     _assert_serves_nobody(dkv, INITIAL_MEMBERS)
 
 
@@ -143,7 +152,8 @@ def _lose_volumes_before_the_deadline(dkv: Namespace) -> None:
     dkv.lose_volumes("dkv-0")
     dkv.wait_log("dkv-0", "restore.supersede", container="restore")
     _assert_serves_nobody(dkv, ("dkv-1", "dkv-2"))
-    _reconfigure_unready_pods(dkv, f"restore.timeline={timeline}")
+    _start_repair(dkv, f"restore.timeline={timeline}")
+    _finish_repair(dkv)
     dkv.wait_healthy()
     assert dkv.ctl("get", "marker") == "newer"
 
