@@ -113,6 +113,22 @@ def test_interrupted_step_blocks_other_commands(certs: CaFixture) -> None:
             command()
 
 
+def test_resumed_step_does_not_replace_a_key_twice(certs: CaFixture) -> None:
+    with certs.open() as directory:
+        directory.certify("web", "client")
+    run(certs, STEPS[:1])
+    before = certs.files()
+    with certs.open(LATER_S) as directory:
+        next(rotate(directory, "clients", {}, lambda _: None))
+    interrupted = certs.files()
+    assert interrupted["admin.key"] != before["admin.key"]
+    assert interrupted["web.key"] == before["web.key"]
+    run(certs, ("clients",))
+    after = certs.files()
+    assert after["admin.key"] == interrupted["admin.key"]
+    assert after["web.key"] != before["web.key"]
+
+
 @pytest.mark.parametrize("step", STEPS[1:])
 def test_rotation_begins_with_start(certs: CaFixture, step: str) -> None:
     with pytest.raises(CertificateError, match="certs rotate start"):
