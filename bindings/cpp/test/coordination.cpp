@@ -333,9 +333,13 @@ void test_outages_are_logged() {
   check(!log.contains("secret"), "values are not logged");
 }
 
+// Flushes, so that a run that is killed for hanging still shows where it was.
+void begin_step(const char* name) { std::cout << "step: " << name << std::endl; }
+
 }  // namespace
 
 int main() {
+  begin_step("setup");
   dkv::Client kv(options());
   // While the other tests run, a newer lease with the same TTL expires because it is not renewed.
   const auto renewed = kv.lease(12s);
@@ -343,20 +347,33 @@ int main() {
   kv.put("renewed", "", {.lease = renewed.id()});
   kv.put("expires", "", {.lease = 7});
 
+  begin_step("transactions");
   test_transactions(kv);
+  begin_step("leases");
   test_leases(kv);
+  begin_step("watches");
   test_watches(kv);
+  begin_step("large revisions");
   test_large_revisions(kv);
+  begin_step("locks");
   test_locks(kv);
+  begin_step("modified lock keys");
   test_modified_lock_keys(kv);
+  begin_step("handles outliving the client");
   test_handles_outliving_the_client(kv);
+  begin_step("fork");
   test_fork(kv);
+  begin_step("extreme arguments");
   test_extreme_arguments(kv);
+  begin_step("unreachable cluster");
   test_unreachable_cluster();
 
+  begin_step("expiry");
   auto expiry = kv.watch(dkv::key("expires"));
   if (kv.get("expires")) check(expiry.next()->lease == 7, "an expiry names its lease");
   check(renewed.is_held() && kv.get("renewed"), "a lease renews itself");
+  begin_step("outages are logged");
   test_outages_are_logged();  // Last, because the outage outlasts that lease.
+  begin_step("shutdown");
   return report_results();
 }
