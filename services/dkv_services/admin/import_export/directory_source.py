@@ -102,7 +102,7 @@ def _read_file(
     relative_path = os.path.relpath(path, root)
     key = prefix + os.fsencode(relative_path).replace(os.fsencode(os.sep), b"/")
     real_path = os.path.realpath(path)
-    if real_path != path and (reason := _why_not_follow(root, Path(real_path), include_hidden)):
+    if real_path != path and (reason := _why_not_follow(root, path, real_path, include_hidden)):
         return _skip(relative_path, reason)
     if len(key) > limits.key_bytes:
         return _skip(
@@ -125,10 +125,17 @@ def _read_file(
     return KeyValue(key, value)
 
 
-def _why_not_follow(root: str, target: Path, include_hidden: bool) -> str:
-    """Return why a link with this real path is skipped, or "" if it may be read."""
+def _why_not_follow(root: str, link: str, real_path: str, include_hidden: bool) -> str:
+    """Return why a link is skipped, or "" if the file at its real path may be read."""
+    target = Path(real_path)
     if not target.is_relative_to(root):
         return "symlink points outside the directory being imported"
+    try:
+        # Without `strict`, `realpath` may give up at a loop, as in `loop/../other-link/file`. Its
+        # result then still contains links, which can lead anywhere.
+        os.path.realpath(link, strict=True)
+    except OSError as error:
+        return f"cannot resolve symlink: {error.strerror}"
     if os.path.isdir(target):
         return "symlink points to a directory"
     # Every key of a mounted ConfigMap is a link into a directory whose name starts with two dots.

@@ -48,7 +48,7 @@ _LEASED_REASON = (
 _EXISTS_REASON = "key already exists with a different value, and --if-absent is set"
 _CHANGED_REASON = "key was changed or deleted during the import; run the import again"
 _NO_FILES_REASON = "the directory contains no files"
-_ONLY_HIDDEN_REASON = f"{_NO_FILES_REASON} outside its hidden entries, which need --hidden"
+_ONLY_HIDDEN_REASON = "the directory contains no visible files, and hidden ones need --hidden"
 
 
 class Importer:
@@ -312,7 +312,7 @@ def _describe_hidden(hidden: HiddenEntries) -> str:
     names = ", ".join(hidden.first_names)
     if hidden.total > len(hidden.first_names):
         names += ", ..."
-    return f"left out {count} ({names}); to import hidden entries, add --hidden"
+    return f"left out {count} ({names}); hidden entries may hold secrets, and need --hidden"
 
 
 def _may_be_due_to_one_key(error: RequestError) -> bool:

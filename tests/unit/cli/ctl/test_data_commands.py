@@ -97,7 +97,9 @@ def test_import_leaves_out_hidden_entries_with_one_note(ctl: Ctl, tmp_path: Path
     for name in [*hidden, "db/port"]:
         (tmp_path / name).write_text("v")
     names = f".a\\u202e, .b, .c, .git, {escape(os.path.join('db', '.d'))}, ..."
-    note = f"left out 6 hidden entries ({names}); to import hidden entries, add --hidden\n"
+    note = (
+        f"left out 6 hidden entries ({names}); hidden entries may hold secrets, and need --hidden\n"
+    )
     for option, keys in (("--dry-run", {}), ("", {b"db/port": b"v"})):
         result = ctl.run(f"-o json import {tmp_path} {option}")
         assert json.loads(result.stdout) == {"put": 1, "skipped": 0}
@@ -111,7 +113,7 @@ def test_import_says_that_a_directory_has_only_hidden_entries(ctl: Ctl, tmp_path
     (tmp_path / ".env").write_text("v")
     note, error = ctl.run(f"import {tmp_path}", Exit.USAGE).stderr.splitlines()
     assert note.startswith("left out 1 hidden entry (.env);")
-    assert "contains no files outside its hidden entries, which need --hidden" in error
+    assert "contains no visible files, and hidden ones need --hidden" in error
 
 
 def test_import_keeps_json_lines_whose_keys_look_hidden(ctl: Ctl, tmp_path: Path) -> None:

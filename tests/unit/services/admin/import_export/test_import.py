@@ -127,6 +127,16 @@ def test_cyclic_and_dangling_symlinks_are_skipped(tmp_path: Path) -> None:
     assert set(_walk(tmp_path)) == {"again", "loop", "nowhere"}
 
 
+@pytest.mark.posix("needs symbolic links")
+@pytest.mark.parametrize("target", [".git", ".."], ids=["hidden", "outside"])
+def test_symlink_cannot_hide_its_target_behind_a_loop(tmp_path: Path, target: str) -> None:
+    _create_files(tmp_path, "config", "in/.git/config")
+    links = {"door": target, "loop": "loop", "notes": "loop/../door/config"}
+    for name, link_target in links.items():
+        (tmp_path / "in" / name).symlink_to(link_target)
+    assert set(_walk(tmp_path / "in")) == set(links)
+
+
 @pytest.mark.posix("needs mkfifo")
 def test_fifo_is_skipped_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
