@@ -56,7 +56,7 @@ def import_keys(
     """Import keys from the directory or file PATH.
 
     For a directory, each file's relative path becomes a key and its contents the value. Files and
-    directories below it whose names start with a dot, such as .git and .env, are left out unless
+    directories inside it whose names start with a dot, such as .git and .env, are left out unless
     --hidden is set.
 
     A file must contain JSON lines, as written by `dkvctl export` or `dkvctl list -o jsonl`. If PATH
