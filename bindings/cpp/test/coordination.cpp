@@ -23,6 +23,8 @@ static_assert(std::is_nothrow_move_assignable_v<dkv::LockGuard> &&
 
 namespace {
 
+using Map = std::map<std::string, msgpack::object>;
+
 constexpr auto long_ttl = 1h;  // Long enough that no lease expires during a test.
 
 dkv::Options options() { return {.bundle = std::getenv("DKV_BUNDLE"), .timeout = 60s}; }
@@ -46,6 +48,12 @@ void compact(dkv::Client& kv) {
   kv.call("compact", {kv.put("compacted", "here").mod_revision});
   // A linearizable read makes the serving node apply the compaction.
   for (int node = 0; node < 3; ++node) kv.get("compacted");
+}
+
+// Returns whether the node that serves the client's reads has compacted versions left to purge.
+bool is_purging(dkv::Client& kv) {
+  const auto status = kv.call("status", {});
+  return status.result.as<Map>()["state_machine"].as<Map>()["compacting"].as<bool>();
 }
 
 void test_transactions(dkv::Client& kv) {
@@ -130,16 +138,14 @@ void test_watches(dkv::Client& kv) {
   check(next_events(all, 4) == "w/a=1 w/b=1;w/ab=2 -w/a;", "a watch starts with the existing keys");
   check(next_events(one, 2) == "w/a=1;-w/a;", "a single-key watch ignores other keys");
 
-  for (;;) {
-    // Retry if the serving node has not applied the compaction yet.
-    auto behind = kv.watch(dkv::prefix("w/"));
-    kv.put("w/c", "1");
-    compact(kv);
-    if (error_code_of<dkv::Compacted>([&] { behind.next(); }) == "no error") continue;
-    check(error_code_of<dkv::Compacted>([&] { behind.next(); }) == "compacted",
-          "a compacted watch keeps failing");
-    break;
+  auto behind = kv.watch(dkv::prefix("w/"));
+  kv.put("w/c", "1");
+  compact(kv);
+  while (is_purging(kv)) {
+    // A node delivers compacted events until it has purged them.
   }
+  for (const char* description : {"a compacted watch fails", "a compacted watch keeps failing"})
+    check(error_code_of<dkv::Compacted>([&] { behind.next(); }) == "compacted", description);
 
   std::stop_source source;
   auto quiet = kv.watch(dkv::key("quiet"));
@@ -308,7 +314,6 @@ class CapturedLog : std::streambuf {
 };
 
 void test_outages_are_logged() {
-  using Map = std::map<std::string, msgpack::object>;
   std::set<pid_t> nodes;
   while (nodes.size() < 3) {
     const auto status = dkv::Client(options()).call("status", {});  // Each picks a random node.
