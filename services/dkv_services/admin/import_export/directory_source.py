@@ -2,7 +2,8 @@
 
 Hidden entries, whose names start with a dot, are left out by default. They often hold secrets, as
 `.git/config` and `.env` do, and a key's history and backups outlive its deletion. Symbolic links
-are never followed out of the directory, nor to an entry that is left out.
+are never followed out of the directory, and by default not to a hidden entry either, unless its
+name starts with two dots.
 """
 
 import os

@@ -150,7 +150,7 @@ class Importer:
         if walk.hidden.total:
             yield walk.hidden
         yield from read_directory(path, self._prefix, limits, include_hidden=self._include_hidden)
-        if not path_count:
+        if not self._total_keys:
             yield ExportProblem(_ONLY_HIDDEN_REASON if walk.hidden.total else _NO_FILES_REASON)
 
     def _read_file(self, path: Path, limits: SizeLimits) -> Iterator[Input]:

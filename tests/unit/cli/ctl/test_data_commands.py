@@ -116,6 +116,17 @@ def test_import_says_that_a_directory_has_only_hidden_entries(ctl: Ctl, tmp_path
     assert "contains no visible files, and hidden ones need --hidden" in error
 
 
+@pytest.mark.posix("needs file modes")
+def test_import_does_not_take_an_unreadable_directory_for_an_empty_one(
+    ctl: Ctl, tmp_path: Path, enforced_permissions: None
+) -> None:
+    (tmp_path / ".env").write_text("v")
+    (tmp_path / "unreadable").mkdir(mode=0)
+    stderr = ctl.run(f"import {tmp_path}", Exit.FAILED).stderr
+    assert "cannot read directory" in stderr
+    assert "no visible files" not in stderr
+
+
 def test_import_keeps_json_lines_whose_keys_look_hidden(ctl: Ctl, tmp_path: Path) -> None:
     file = tmp_path / ".lines"
     file.write_text('{"key": ".git/config", "value": "v"}')
