@@ -130,8 +130,8 @@ class Namespace:
         repository, tag = self.image.rsplit(":", 1)
         return f"image.repository={repository}", f"image.tag={tag}"
 
-    def upgrade(self, *values: str, wait: bool = True) -> None:
-        options = ["--reuse-values", *(["--wait"] if wait else [])]
+    def upgrade(self, *values: str, wait: bool = True, reuse: str = "--reuse-values") -> None:
+        options = [reuse, *(["--wait"] if wait else [])]
         self.helm("upgrade", "dkv", _CHART, *_set_options(values), *options)
 
     def start_client(self) -> None:

@@ -64,7 +64,7 @@ def _restore_values(timeline: str) -> str:
 
 def _start_repair(dkv: Namespace, *values: str) -> None:
     """Follow "Repair pods that have wrong values" in the chart's reference, up to the deletion."""
-    dkv.upgrade("updateStrategy=OnDelete", *values, wait=False)
+    dkv.upgrade("updateStrategy=OnDelete", *values, wait=False, reuse="--reset-then-reuse-values")
     dkv.remove_pods(*INITIAL_MEMBERS)
     eventually(lambda: dkv.get("pod", *INITIAL_MEMBERS), "the new pods exist")
 
