@@ -27,6 +27,7 @@ from dkv.recipes import (
 )
 from dkv.recipes._base import invoke
 from dkv.testing import MemoryCluster
+from tests.support.client.falsy_error import FalsyError
 from tests.support.waiting import async_wait_until
 from tests.unit.dkv.recipes.either_client import Application, with_either_client
 
@@ -35,13 +36,6 @@ DAY = 86_400
 
 class Panic(BaseException):
     """Like `gevent.Timeout`, or the panic of a Rust extension."""
-
-
-class FalsyError(Exception):
-    """Like an error that is also the list of its causes, and has none."""
-
-    def __len__(self) -> int:
-        return 0
 
 
 class TrioCancelled(BaseException):

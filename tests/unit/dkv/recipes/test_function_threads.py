@@ -17,8 +17,8 @@ from dkv.client import Client
 from dkv.client._concurrency.gevent_compat import SharedEvent
 from dkv.recipes import Cache, LeaderTask, ScheduledTask, WorkQueue
 from dkv.testing import MemoryCluster
+from tests.support.client.falsy_error import FalsyError
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
-from tests.unit.dkv.recipes.test_failures import FalsyError
 
 DAY = 86_400
 RECIPES = ["worker", "scheduled task", "leader task", "cache"]
