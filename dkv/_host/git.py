@@ -1,12 +1,140 @@
-"""Keeps the secrets that dkv writes out of git."""
+"""Keeps the secrets that dkv writes out of git, without editing a file that git tracks.
 
+A directory of dkv's own ignores itself with a .gitignore. A file among the user's is listed in the
+repository's `info/exclude`, which is never committed. Nothing here fails: if git cannot be told,
+a warning says so.
+"""
+
+import os
+import re
+import sys
 from contextlib import suppress
 from pathlib import Path
 
+from dkv._host.text import printable
+
 GITIGNORE = ".gitignore"
+_IGNORE_ALL = b"# Created by dkv. This directory holds secrets.\n*\n"
+# In a hook, these variables describe the repository that runs it, whatever the file's location.
+_LOCATION_VARIABLES = ("GIT_DIR", "GIT_COMMON_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE")
+_TIMEOUT_S = 10
+_NO_FOLLOW = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
 
 
 def ignore_directory(directory: Path) -> None:
-    """Give a directory a .gitignore that hides all of it, unless it has one. This never fails."""
-    with suppress(OSError), open(directory / GITIGNORE, "xb") as file:
-        file.write(b"# Created by dkv. This directory holds secrets.\n*\n")
+    """Hide a directory that holds only dkv's files from git, wherever it is moved later."""
+    with suppress(OSError):
+        try:
+            with open(directory / GITIGNORE, "xb") as file:
+                file.write(_IGNORE_ALL)
+        except FileExistsError:
+            with open(directory / GITIGNORE, "rb", opener=_open_without_link) as existing:
+                if b"*" in existing.read(4096).splitlines():
+                    return
+        else:
+            return
+    # The .gitignore is the user's, perhaps to keep the empty directory in the repository.
+    exclude_secret(directory)
+
+
+def exclude_secret(path: str | Path) -> None:
+    """List a file or directory in its repository's `info/exclude`, and say so.
+
+    This does nothing outside a repository, or if git ignores the path already. It need not exist.
+    """
+    directory, name = os.path.split(os.path.realpath(path))
+    if not _is_in_checkout(directory):
+        return
+    try:
+        if _is_ignored(directory, name):
+            return
+        prefix = _run_git(directory, "rev-parse", "--show-prefix")
+        exclude_file = _add_pattern(directory, b"/" + _escape(prefix + os.fsencode(name)))
+        if _is_ignored(directory, name):
+            _report(f"note: {path} is secret, so it is now listed in {exclude_file}")
+            return
+        reason = "git tracks it already, or a .gitignore includes it"
+    except OSError as error:
+        reason = f"{error.filename}: {error.strerror}" if error.filename else str(error)
+    _report(f"warning: {path} is secret, but cannot be kept out of git: {reason}")
+
+
+def exclude_temporary_file(path: str, pattern: bytes) -> None:
+    """Hide a file that a killed process would leave behind, with a pattern for all of its kind."""
+    directory, name = os.path.split(os.path.realpath(path))
+    with suppress(OSError):  # `exclude_secret` reports the problem for the finished file.
+        if _is_in_checkout(directory) and not _is_ignored(directory, name):
+            _add_pattern(directory, pattern)
+
+
+def exclude_redirected_output(fd: int) -> None:
+    """Like `exclude_secret`, for the file to which a shell has redirected a descriptor, if any."""
+    with suppress(OSError):
+        if sys.platform == "darwin":
+            import fcntl
+
+            path = os.fsdecode(fcntl.fcntl(fd, fcntl.F_GETPATH, bytes(1024)).rstrip(b"\0"))
+        else:  # Windows has no such link, and PowerShell redirects through a pipe.
+            path = os.readlink(f"/proc/self/fd/{fd}")
+        if os.path.isfile(path):
+            exclude_secret(path)
+
+
+def _is_in_checkout(directory: str) -> bool:
+    """Answer without git, which is slow to start, and on macOS may offer to install itself."""
+    return any(os.path.lexists(path / ".git") for path in Path(directory, "file").parents)
+
+
+def _is_ignored(directory: str, name: str) -> bool:
+    return bool(_run_git(directory, "check-ignore", os.path.join(os.curdir, name)))
+
+
+def _escape(path: bytes) -> bytes:
+    """Return the pattern for one path. A pattern cannot contain a line break."""
+    return re.sub(rb"[\r\n]", b"?", re.sub(rb"([\\*?\[]| $)", rb"\\\1", path))
+
+
+def _add_pattern(directory: str, pattern: bytes) -> str:
+    """Append a pattern to the repository's `info/exclude`, and return the path of that file."""
+    relative = _run_git(directory, "rev-parse", "--git-path", "info/exclude")
+    path = os.path.normpath(os.path.join(directory, os.fsdecode(relative)))
+    os.makedirs(os.path.dirname(path), exist_ok=True)
+    # A link might lead to a file that git tracks.
+    with open(path, "a+b", opener=_open_without_link) as file:
+        file.seek(0)
+        content = file.read()
+        if pattern not in content.splitlines():
+            file.write((b"" if content[-1:] in (b"", b"\n") else b"\n") + pattern + b"\n")
+    return path
+
+
+def _open_without_link(path: str, flags: int) -> int:
+    return os.open(path, flags | _NO_FOLLOW, 0o666)
+
+
+def _run_git(directory: str, *arguments: str) -> bytes:
+    """Return git's output, which is empty if it answers no. Raise `OSError` if it fails."""
+    import subprocess  # It is rarely needed, and would slow down every command's start.
+
+    try:
+        result = subprocess.run(
+            # The repository's own configuration could name any program as its monitor.
+            ["git", "-C", directory, "-c", "core.fsmonitor=", *arguments],
+            env={key: value for key, value in os.environ.items() if key not in _LOCATION_VARIABLES},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=_TIMEOUT_S,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        raise OSError("git does not answer") from None
+    if result.returncode not in (0, 1):
+        raise OSError("git says " + result.stderr.decode(errors="replace").partition("\n")[0])
+    return result.stdout.removesuffix(b"\n")
+
+
+def _report(message: str) -> None:
+    import logging  # Like subprocess.
+
+    # A program without log handlers, such as dkvctl, prints the bare message on standard error.
+    logging.getLogger(__name__).warning("%s", printable(message))

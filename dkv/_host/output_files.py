@@ -8,7 +8,7 @@
 
 Standard output (`-`), pipes and devices are written directly. A link or another user's pipe counts
 as an existing file. What another user has planted in a directory such as /tmp is refused even if
-files may be replaced; see `shared_directories`.
+files may be replaced; see `shared_directories`. A secret file is kept out of git; see `git`.
 
 On Windows, an open file cannot be deleted, which takes the place of the lock. A file is private
 there if `mode` says so, whatever the permissions of the file that it replaces.
@@ -27,12 +27,14 @@ from typing import IO
 from dkv._host.disk import UNSUPPORTED_ERRNOS, sync_file
 from dkv._host.file_lock import lock_file
 from dkv._host.files import FileError, exists, inherited_descriptor, is_same_file, sync_directory
+from dkv._host.git import exclude_redirected_output, exclude_secret, exclude_temporary_file
 from dkv._host.shared_directories import DirectoryEntry, PlantedError, find_entry, own_users
 
 if sys.platform == "win32":
     from dkv._host import windows
 
 TEMP_SUFFIX = ".partial"
+_TEMP_GIT_PATTERN = f"*.????????{TEMP_SUFFIX}".encode()
 # These errors mean that the directory is not writable, or that the target is a bind mount.
 _CANNOT_REPLACE_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EBUSY)
 # Network and FUSE file systems may not support syncing a directory, and a directory that is not
@@ -59,6 +61,7 @@ def open_output(
     *,
     replace: bool = False,
     mode: int = 0o600,
+    secret: bool = True,
     exists_hint: str = "move the existing file",
 ) -> Iterator[IO[bytes]]:
     """Open a stream that durably becomes the file `path` when the `with` block succeeds.
@@ -70,6 +73,7 @@ def open_output(
         replace: Whether an existing file may be replaced. The new file inherits its owner and mode,
             as far as the file system allows.
         mode: The permission bits of a file that did not exist before.
+        secret: Whether git must be told to ignore the file.
         exists_hint: The remedy that the error suggests if the file exists and `replace` is false.
 
     Yields:
@@ -79,7 +83,7 @@ def open_output(
         FileError: The file already exists, may have been planted, or cannot be written.
     """
     try:
-        with _open_target(path, replace, mode) as stream:
+        with _open_target(path, replace, mode, secret) as stream:
             yield stream
     except BrokenPipeError:  # The caller handles a closed pipe.
         raise
@@ -115,8 +119,10 @@ def check_output(path: Path) -> None:
 
 
 @contextmanager
-def _open_target(path: Path, replace: bool, mode: int) -> Iterator[IO[bytes]]:
+def _open_target(path: Path, replace: bool, mode: int, secret: bool) -> Iterator[IO[bytes]]:
     if (fd := inherited_descriptor(path, 1)) is not None:
+        if secret:
+            exclude_redirected_output(fd)
         sys.stdout.flush()
         with _open_stream(os.dup(fd), replace) as stream:
             yield stream
@@ -133,7 +139,11 @@ def _open_target(path: Path, replace: bool, mode: int) -> Iterator[IO[bytes]]:
         with suppress(PermissionError):  # A drop directory can be written, but not listed.
             remove_abandoned_temp_files(directory, lambda stem: stem == name[:_MAX_STEM_CHARS])
         with write_atomically(target, replace, mode) as stream:
+            if secret:
+                exclude_temporary_file(_temp_path(target), _TEMP_GIT_PATTERN)
             yield stream
+            if secret:  # Not earlier, because after a failure the name may be the user's file.
+                exclude_secret(target.path)
 
 
 @contextmanager
@@ -148,9 +158,7 @@ def write_atomically(
     """
     if target.check() is not None and not replace:
         raise FileExistsError
-    directory, name = os.path.split(target.path)
-    temp_name = f"{name[:_MAX_STEM_CHARS]}.{os.urandom(4).hex()}{TEMP_SUFFIX}"
-    temp_path = os.path.join(directory, temp_name)
+    temp_path = _temp_path(target)
     try:
         with open(_create_temp_file(temp_path, mode), "wb") as stream:
             try:
@@ -165,7 +173,12 @@ def write_atomically(
         with suppress(OSError):
             os.unlink(temp_path)
         raise
-    _sync_directory_if_supported(directory or os.curdir)
+    _sync_directory_if_supported(os.path.dirname(target.path) or os.curdir)
+
+
+def _temp_path(target: DirectoryEntry) -> str:
+    directory, name = os.path.split(target.path)
+    return os.path.join(directory, f"{name[:_MAX_STEM_CHARS]}.{os.urandom(4).hex()}{TEMP_SUFFIX}")
 
 
 def create_private_directory(path: Path) -> None:

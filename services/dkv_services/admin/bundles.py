@@ -19,6 +19,7 @@ from dkv.client._config.bundle import (
     load_bundle,
 )
 from dkv.client._config.target import TargetOptions, find_target, parse_endpoints, read_trust_domain
+from dkv_services.certs.advice import dir_flag
 from dkv_services.certs.directory import CertificateDirectory
 from dkv_services.certs.writing import replace_file
 
@@ -42,11 +43,11 @@ def write_bundle(path: Path, directory: Path, name: str, target_options: TargetO
     key = directory / f"{file_stem(name)}.key"
     if not trust.server_certificates:
         message = f"{directory / 'trust'} contains no server certificate"
-        raise CertificateError(f"{message}; run `dkvctl certs server --dir {directory}` first")
+        raise CertificateError(f"{message}; run `dkvctl certs server {dir_flag(directory)}` first")
     if not exists(key):
         raise CertificateError(
             f"cannot create a bundle: private key {key} does not exist; restore it, or generate a "
-            f"new key with `dkvctl certs renew --new-key {name} --dir {directory}`"
+            f"new key with `dkvctl certs renew --new-key {name} {dir_flag(directory)}`"
         )
     certificate = load_certificate(directory / f"{file_stem(name)}.cert", trust, None, CLIENT_ROLES)
     old = _load_existing_bundle(path, name, trust)

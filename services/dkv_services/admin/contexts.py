@@ -51,7 +51,7 @@ def _write(path: Path, text: str) -> None:
     except OSError as error:
         message = f"cannot create context directory {path.parent}: {error.strerror}"
         raise Misconfigured(message) from None
-    with open_output(path, replace=True) as file:
+    with open_output(path, replace=True, secret=False) as file:
         file.write(f"{text}\n".encode())
 
 

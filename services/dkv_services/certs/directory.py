@@ -34,6 +34,7 @@ from typing import NamedTuple
 
 from dkv._host.file_lock import lock_directory
 from dkv._host.files import exists, is_file, list_matching
+from dkv._host.git import ignore_directory
 from dkv._host.shared_directories import check_directory, find_entry
 from dkv._ids import is_valid_user_name
 from dkv._security.certificate import (
@@ -56,6 +57,7 @@ from dkv._security.secrets import (
     replacement_needs_passphrase,
 )
 from dkv._security.trust_file import AuthorityCertificate, Trust, load_trust
+from dkv_services.certs.advice import dir_flag
 from dkv_services.certs.authority import (
     AUTHORITY_DAYS,
     CERTIFICATE_DAYS,
@@ -86,6 +88,7 @@ from dkv_services.certs.rotation_file import (
 from dkv_services.certs.writing import (
     create_ignored_directory,
     generate_curve_pair,
+    rename_key,
     replace_file,
     write_secret,
 )
@@ -300,7 +303,7 @@ class CertificateDirectory:
         if not progress.has_reached(step) or not (progress.is_done or self._is_in_step):
             raise CertificateError(
                 "cannot issue this certificate at this point of the CA rotation; continue with "
-                f"`dkvctl certs rotate {progress.next_step} --dir {self.path}`"
+                f"`dkvctl certs rotate {progress.next_step} {dir_flag(self.path)}`"
             )
 
     def retire(self, path: Path) -> None:
@@ -309,6 +312,7 @@ class CertificateDirectory:
             archive = self.path / "retired" / fingerprint(self.trust().authority_keys[-1])
             archive.mkdir(parents=True, exist_ok=True)
             refuse_if_planted(archive)  # It may have appeared since the directory was opened.
+            ignore_directory(archive)
             targets = (archive / (f"{path.name}.{n}" if n else path.name) for n in count())
             path.replace(next(target for target in targets if not exists(target)))
 
@@ -334,7 +338,8 @@ class CertificateDirectory:
             )
         return (
             f"no CA found in {self.path}; set --dir to the CA directory (.dkv/certs for `dkv "
-            f"local`), or create a CA for a new cluster with `dkvctl certs init --dir {self.path}`"
+            f"local`), or create a CA for a new cluster with "
+            f"`dkvctl certs init {dir_flag(self.path)}`"
         )
 
     def certify(
@@ -471,7 +476,7 @@ class CertificateDirectory:
             and not has_own_file(retired)
             and path.name.lower() != AUTHORITY_KEY_FILE
         ):
-            path.replace(retired)
+            rename_key(path, retired)
 
     def revoke(self, records: Sequence[RevocationRecord]) -> None:
         """Record revocations, so that the revoked keys are never certified again."""
@@ -574,11 +579,11 @@ class CertificateDirectory:
         ).public
         for old in self._read_all_certificates(name):
             if old.curve_key == public:  # `rekey` was interrupted.
-                path.replace(self.key_path(f"{name}-{old.serial}"))
+                rename_key(path, self.key_path(f"{name}-{old.serial}"))
                 return None
         for record in read_revocations(self.path):
             if record.key == public:  # The key was revoked and its certificate deleted.
-                path.replace(self.key_path(f"{name}-{record.serial}"))
+                rename_key(path, self.key_path(f"{name}-{record.serial}"))
                 return None
         # `revoke` leaves a key in place if it cannot tell that it is dkv's.
         for record in read_revocations(self.path):
@@ -699,4 +704,4 @@ def _is_corrupt(key: Path, kind: str) -> bool:
 def _archive_corrupt_key(key: Path) -> None:
     """Rename a corrupt key file that has no certificate, if the file exists."""
     if has_own_file(key):
-        key.replace(key.with_suffix(".key.damaged"))
+        rename_key(key, key.with_suffix(".key.damaged"))

@@ -23,6 +23,7 @@ from dkv._security.errors import CertificateError
 from dkv._security.files import read_file
 from dkv._security.secrets import is_encrypted
 from dkv._security.trust_file import MAX_TRUST_FILE_BYTES, load_trust
+from dkv_services.certs.advice import dir_flag
 from dkv_services.certs.revocation_file import read_revocations
 
 BACKUP_AGENT = "backup-agent"  # The client name of the chart's backup agent.
@@ -124,7 +125,7 @@ def _read_unencrypted(path: Path) -> bytes:
     if path.suffix == ".key" and b"BEGIN DKV" in content and is_encrypted(path):
         raise CertificateError(
             f"{path} is encrypted with a passphrase, so a pod cannot use it; generate an "
-            f"unencrypted key with `dkvctl certs renew --new-key {path.stem} --dir {path.parent}` "
-            "and leave the new passphrase empty"
+            f"unencrypted key with `dkvctl certs renew --new-key {path.stem} "
+            f"{dir_flag(path.parent)}` and leave the new passphrase empty"
         )
     return content

@@ -11,6 +11,7 @@ from dkv._host.files import exists
 from dkv._security.certificate import CLIENT_ROLES, Certificate
 from dkv._security.errors import CertificateError
 from dkv._security.expiry import format_date
+from dkv_services.certs.advice import dir_flag
 from dkv_services.certs.directory import (
     ADMIN,
     CertificateDirectory,
@@ -114,7 +115,7 @@ def renew_certificates(
         if certificate.role in CLIENT_ROLES:
             report_note(
                 f"Existing bundles for {name} still hold the old certificate. Rebuild them with "
-                f"`dkvctl certs client {name} --dir {directory.path} --bundle FILE`."
+                f"`dkvctl certs client {name} {dir_flag(directory.path)} --bundle FILE`."
             )
 
 

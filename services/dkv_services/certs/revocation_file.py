@@ -12,6 +12,7 @@ from dkv._limits import MIB
 from dkv._security.certificate import Certificate
 from dkv._security.errors import CertificateError
 from dkv._security.files import read_file
+from dkv_services.certs.advice import dir_flag
 from dkv_services.certs.planted_files import has_own_file
 from dkv_services.certs.writing import replace_file
 
@@ -79,5 +80,5 @@ def append_revocations(directory: Path, records: Iterable[RevocationRecord]) -> 
 
 def describe_skipped(path: Path, subcommand: str) -> str:
     """Return the status line of a revoked certificate, with the subcommand that replaces it."""
-    command = f"dkvctl certs {subcommand} --dir {path.parent}"
+    command = f"dkvctl certs {subcommand} {dir_flag(path.parent)}"
     return f"{path}  not reissued: revoked; to restore access with a new key, run `{command}`"

@@ -33,6 +33,7 @@ from dkv._security.secrets import (
     read_secret,
     replacement_needs_passphrase,
 )
+from dkv_services.certs.advice import dir_flag
 from dkv_services.certs.authority import Authority, create_authority, load_authority
 from dkv_services.certs.directory import (
     CertificateDirectory,
@@ -43,7 +44,7 @@ from dkv_services.certs.directory import (
 from dkv_services.certs.planted_files import has_own_file, list_own_files
 from dkv_services.certs.provisioning import create_x509_issuer, describe_result
 from dkv_services.certs.rotation_file import RotationProgress, read_progress
-from dkv_services.certs.writing import generate_curve_pair, replace_file, write_secret
+from dkv_services.certs.writing import generate_curve_pair, rename_key, replace_file, write_secret
 
 
 def check_order(directory: CertificateDirectory, step: str) -> RotationProgress:
@@ -63,7 +64,7 @@ def check_order(directory: CertificateDirectory, step: str) -> RotationProgress:
     if step != progress.next_step and not is_repeated:
         raise CertificateError(
             f"cannot run the step {step} now; the next step is "
-            f"`dkvctl certs rotate {progress.next_step} --dir {directory.path}`"
+            f"`dkvctl certs rotate {progress.next_step} {dir_flag(directory.path)}`"
         )
     return progress
 
@@ -276,7 +277,7 @@ class _Rotation:
     def _install_key(self, path: Path) -> None:
         if has_own_file(_next(path)):
             self._directory.retire(path)
-            _next(path).replace(path)
+            rename_key(_next(path), path)
 
     def _is_revoked(self, certificate: Certificate) -> bool:
         if certificate.role == "server":

@@ -1,15 +1,14 @@
 """Generate keys, and write key and certificate files atomically and durably."""
 
 import os
-from contextlib import suppress
 from pathlib import Path
 
 from nacl import pwhash, secret
 from nacl.public import PrivateKey
 
-from dkv._host.files import FileError, exists, is_dir
-from dkv._host.output_files import open_output, write_atomically
-from dkv._host.shared_directories import find_entry
+from dkv._host.files import FileError, is_dir
+from dkv._host.git import exclude_secret, ignore_directory
+from dkv._host.output_files import open_output
 from dkv._packing import pack
 from dkv._security.armor import encode_pem
 from dkv._security.errors import CertificateError
@@ -17,7 +16,6 @@ from dkv._security.secrets import KEY_PEM_LABEL, CurvePair, KeyRecord, derive_en
 
 _ARGON2_OPS = pwhash.argon2id.OPSLIMIT_INTERACTIVE
 _ARGON2_MEMORY = pwhash.argon2id.MEMLIMIT_INTERACTIVE
-_GITIGNORE = b"# Created by dkv, because this directory holds private keys.\n*\n"
 
 
 def generate_curve_pair() -> CurvePair:
@@ -88,21 +86,21 @@ def create_ignored_directory(path: Path, mode: int = 0o777) -> None:
         if not is_dir(path):
             raise
     else:
-        add_gitignore(path)
+        ignore_directory(path)
 
 
-def add_gitignore(directory: Path) -> None:
-    """Make git ignore a directory, unless it has a .gitignore. Raise `OSError` if that fails."""
-    path = directory / ".gitignore"
-    if not exists(path, follow_symlinks=False):
-        target = find_entry(path, follow_link=False)
-        with suppress(FileExistsError), write_atomically(target, False, 0o644) as stream:
-            stream.write(_GITIGNORE)
+def rename_key(path: Path, target: Path) -> None:
+    """Rename a private key, which git must not see under its new name. This raises `OSError`."""
+    exclude_secret(target)
+    path.replace(target)
 
 
 def _write(path: Path, data: bytes, mode: int, *, replace: bool) -> None:
     try:
-        with open_output(path, mode=mode, replace=replace) as stream:
+        with open_output(path, mode=mode, replace=replace, secret=mode == 0o600) as stream:
             stream.write(data)
     except FileError as error:
         raise CertificateError(str(error)) from error
+
+
+add_gitignore = ignore_directory

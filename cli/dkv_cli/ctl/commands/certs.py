@@ -15,6 +15,7 @@ from pathlib import Path
 import click
 
 from dkv._host.clock import now_ms
+from dkv._host.git import exclude_redirected_output
 from dkv._host.output_files import check_output, is_stdout
 from dkv._security.certificate import CLIENT_ROLES, NO_ROLE, fingerprint, read_certificate
 from dkv._security.expiry import describe_expiry
@@ -238,6 +239,7 @@ def kubernetes(
                 click.echo(create_x509_issuer(ca).ensure_cluster([name], hosts, days))
                 secrets += render_etcd_secret(directory, name, namespace, "etcd", name)
                 secrets += render_etcd_secret(directory, name, namespace, "etcd-admin", ADMIN)
+    exclude_redirected_output(1)
     click.echo(secrets, nl=False)
 
 
@@ -531,7 +533,7 @@ def _print_authority(directory: CertificateDirectory, action: str) -> None:
     trust = directory.path / "trust"
     # "created" is a new CA, and "completed" is an existing CA key that had no trust file yet.
     if action in ("created", "completed"):
-        click.echo(f"{key}  CA private key; keep it secret and out of git, and copy it to no node")
+        click.echo(f"{key}  CA private key; keep it secret, and copy it to no node")
         action = "created"
     click.echo(f"{trust}  {action or 'unchanged'}: trust file; every node and client needs a copy")
 

@@ -28,6 +28,7 @@ from dkv_services.admin.revocations import (
     fetch_principal_status,
     revoke_certificates,
 )
+from dkv_services.certs.advice import dir_flag
 from dkv_services.certs.directory import ADMIN
 from dkv_services.certs.revocation_file import read_revocation_file, read_revocations
 from dkv_services.formatting.text import format_timestamp
@@ -128,7 +129,7 @@ def _print_next_steps(
     elif result.certificates:
         print_note(
             f"To issue a new key and bundle, run `dkvctl certs client {name} "
-            f"--dir {directory} --bundle {name}.dkvkey`."
+            f"{dir_flag(directory)} --bundle {name}.dkvkey`."
         )
     elif not user:
         print_note(f"To issue a new key and certificate, run `dkvctl certs client {name}`.")
@@ -221,7 +222,7 @@ def _check_ca_directory(directory: Path, trust_domain: bytes) -> bool:
 def _node_instructions(name: str, directory: Path) -> str:
     return (
         f"To add {name} to the cluster again:\n"
-        f"  1. Run `dkvctl certs renew --new-key {name} --dir {directory}`.\n"
+        f"  1. Run `dkvctl certs renew --new-key {name} {dir_flag(directory)}`.\n"
         f"  2. Copy {name}.cert to every node.\n"
         f"  3. Run `dkvctl member add {name}`.\n"
         f"  4. Start {name} with its new key and an empty data directory.\n"

@@ -21,6 +21,7 @@ from dkv_services.admin.rotation_check import (
     revoked_serials,
 )
 from dkv_services.certs import rotation
+from dkv_services.certs.advice import dir_flag
 from dkv_services.certs.directory import CertificateDirectory
 from dkv_services.certs.rotation_file import STEPS, RotationProgress
 from dkv_services.tool_errors import PreconditionError
@@ -148,7 +149,7 @@ def _check_ready(
         if any(cert.role == "server" for cert in ca.expiring()):
             raise PreconditionError(
                 "the server certificate expires soon, and cannot be renewed during a rotation; "
-                f"first run `dkvctl certs renew --dir {ca.path}` and distribute its files"
+                f"first run `dkvctl certs renew {dir_flag(ca.path)}` and distribute its files"
             )
     elif status and (blockers := find_blockers(step, ca.trust(), status, skip)):
         reasons = "".join(f"  {blocker}\n" for blocker in blockers)
@@ -166,4 +167,4 @@ def _print_instructions(step: str, directory: Path) -> None:
         print_note(_ETCD_INSTRUCTIONS[step])
     if step != "finish":
         next_step = RotationProgress(step).next_step
-        print_note(f"Then run `dkvctl certs rotate {next_step} --dir {directory}`.")
+        print_note(f"Then run `dkvctl certs rotate {next_step} {dir_flag(directory)}`.")

@@ -79,7 +79,9 @@ class Workload:
         """
         interruption: BaseException | None = None
         # Open the file first, so that a bad path is reported before the run.
-        with open_output(path, replace=replace, exists_hint="use --force to overwrite it") as file:
+        with open_output(
+            path, replace=replace, secret=False, exists_hint="use --force to overwrite it"
+        ) as file:
             try:
                 result = asyncio.run(self._run(seconds))
             except BaseException as error:
