@@ -21,3 +21,11 @@ def open_store(url: str) -> ObjectStore:
     from dkv_services.backup.bucket_store import BucketStore
 
     return BucketStore(location)
+
+
+def open_destination(url: str, *, create: bool) -> ObjectStore:
+    """Like `open_store`, for the agent. `create` allows a directory that is missing or empty."""
+    store = open_store(url)
+    if isinstance(store, DirectoryStore):
+        store.begin_writing(create=create)
+    return store

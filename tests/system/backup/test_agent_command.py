@@ -31,7 +31,7 @@ def test_agent_resumes_serves_metrics_and_ships_on_sigterm(node: Cluster, tmp_pa
     ]
     with node.client() as kv:
         first = kv.put("a", "1").mod_revision
-        subprocess.run([*command, "--once"], check=True)
+        subprocess.run([*command, "--once", "--create"], check=True)
         expected = f"dkv_backup_revision {kv.put('a', '2').mod_revision}.0"
         with subprocess.Popen([*command, "--interval=1h", f"--metrics-address={address}"]) as agent:
             try:

@@ -18,7 +18,7 @@ from dkv_cli.parameter_types import Duration
 from dkv_cli.progress import ProgressBar
 from dkv_services.backup.agent.agent import AgentSettings, BackupAgent
 from dkv_services.backup.download import ProgressCallback
-from dkv_services.backup.stores import open_store
+from dkv_services.backup.stores import open_destination
 from dkv_services.formatting.text import format_count
 
 
@@ -60,6 +60,12 @@ from dkv_services.formatting.text import format_count
     help="Serve Prometheus metrics at this address, such as :9381.",
 )
 @click.option("--once", is_flag=True, help="Bring the backup up to date, then exit.")
+@click.option(
+    "--create",
+    is_flag=True,
+    help="Let --once start a new backup in a directory that is missing or empty. Omit it in "
+    "scheduled runs, so that they fail if the volume is not mounted.",
+)
 @click.pass_obj
 def run(
     global_options: GlobalOptions,
@@ -72,6 +78,7 @@ def run(
     retention: float,
     metrics_address: str | None,
     once: bool,
+    create: bool,
 ) -> None:
     """Back up the cluster to URL continuously.
 
@@ -81,9 +88,9 @@ def run(
     """
     recipients = resolve_recipients(url, recipient, recipients_file, no_encryption)
     settings = AgentSettings(recipients, interval, snapshot_interval, retention)
-    store = open_store(url)
     with ExitStack() as stack:
         kv = stack.enter_context(global_options.client())
+        store = open_destination(url, create=create or not once)
         logger = stack.enter_context(logging_to_stderr("dkv_services.backup.agent", logging.INFO))
         executor = stack.enter_context(ThreadPoolExecutor(1))
         agent = BackupAgent(kv, store, settings, executor, show_progress=_show_progress)
