@@ -12,6 +12,9 @@ those of the release that introduced them.
     export.jsonl       That node's data, from `dkvctl export`.
     repository.zip     An encrypted continuous backup (see sample_repository.py).
     repository.json    Its expected contents. repository.identity is the key that decrypts it.
+    credentials.tar.gz A CA's directory, a bundle and contexts (see sample_user_files.py).
+    queue.tar.gz       A data directory with a job in each state. queue.json has their ids.
+    schedules.json     The records of scheduled tasks.
     released           An empty file that keeps the directory from being recorded again.
 
 The data directories of the `REFUSED_RELEASES` are kept to test that they are refused.
