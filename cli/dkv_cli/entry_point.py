@@ -21,8 +21,11 @@ from dkv._errors import DkvError
 from dkv._host.platforms import normalise_standard_streams, require_posix
 from dkv._host.signals import existing_signals
 from dkv._host.text import printable_lines
+from dkv._host.variable_names import check_spelling
 from dkv._redaction import redact
 from dkv_cli.exit_codes import CommandError, Exit
+
+ENV_FILE = "env_file"  # The key of `click.Context.meta` for the file of `dkv --env-file`.
 
 
 class LazyCommand(click.Command):
@@ -50,7 +53,46 @@ class LazyCommand(click.Command):
         return self.load().make_context(*args, **kwargs)
 
 
-class PosixCommand(click.Command):
+class CheckedCommand(click.Command):
+    """A command that shows its help in any environment, but does not run in a misspelt one."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments. If one is missing, its variable may be misspelt."""
+        try:
+            return super().parse_args(ctx, args)
+        except click.MissingParameter:
+            check_variables(ctx)
+            raise
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Check the environment, and run the command."""
+        check_variables(ctx)
+        return super().invoke(ctx)
+
+
+def check_variables(ctx: click.Context) -> None:
+    """Raise `Misconfigured` if a variable is a misspelling of a setting that is not given."""
+    program = ctx.find_root().command
+    if not isinstance(program, Program):
+        return
+    options = {
+        option.lstrip("-").replace("-", "_").upper()
+        for context in (ctx, ctx.find_root())
+        for param in context.command.params
+        if context.get_parameter_source(param.name or "") is ParameterSource.COMMANDLINE
+        for option in param.opts
+    }
+    given = [
+        name for name in program.settings if re.sub("^DKV(CTL|_BACKUP)?_", "", name) in options
+    ]
+    if file := ctx.meta.get(ENV_FILE):
+        variables = file.values | {name: value for name, value in os.environ.items() if value}
+        check_spelling(program.settings, given, variables, file.locations)
+    else:
+        check_spelling(program.settings, given)
+
+
+class PosixCommand(CheckedCommand):
     """A command that shows its help on Windows, but refuses to run there."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -62,6 +104,8 @@ class PosixCommand(click.Command):
 
 class CommandGroup(click.Group):
     """A group whose help wraps long command summaries, which click would truncate."""
+
+    command_class: type[click.Command] | None = CheckedCommand
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List each visible command with its complete summary."""
@@ -75,7 +119,13 @@ class CommandGroup(click.Group):
 
 
 class Program(CommandGroup):
-    """A root command that reports expected errors as a message instead of a traceback."""
+    """A root command that reports expected errors as a message instead of a traceback.
+
+    Attributes:
+        settings: The environment variables that the program reads.
+    """
+
+    settings: tuple[str, ...] = ()
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
         """Run the program. On Windows, click would expand `*`, `~` and `%NAME%` in values."""

@@ -5,13 +5,48 @@ from pathlib import Path
 
 import click
 
+from dkv._host.terminal import has_terminal
+from dkv._host.text_input import read_lines
 from dkv_cli.exit_codes import CommandError, Exit
+
+_MAX_SECRET_BYTES = 64 * 1024
 
 
 def prompt_passphrase(key_file: Path) -> str:
     """Prompt for the passphrase of an encrypted key file."""
-    passphrase: str = click.prompt(f"Passphrase for {key_file}", hide_input=True, err=True)
-    return passphrase
+    return prompt_secret(f"Passphrase for {key_file}")
+
+
+def prompt_secret(prompt: str, *, repeat: bool = False, allow_empty: bool = False) -> str:
+    """Ask for a secret on the terminal. Without a terminal, read it from standard input.
+
+    Args:
+        prompt: What to ask for.
+        repeat: Whether the secret must be entered twice.
+        allow_empty: Whether an empty line is an answer.
+    """
+    if has_terminal():
+        secret: str = click.prompt(
+            prompt,
+            default="" if allow_empty else None,
+            show_default=False,
+            hide_input=True,
+            confirmation_prompt=repeat,
+            err=True,
+        )
+        return secret
+    click.echo(f"{prompt}: ", err=True)
+    line = read_secret_line()
+    if line is None or not (line or allow_empty):
+        raise click.UsageError("there is no terminal, and standard input has no passphrase")
+    if repeat and read_secret_line() != line:
+        raise click.UsageError("standard input must have the new passphrase twice, on two lines")
+    return line
+
+
+def read_secret_line() -> str | None:
+    """Return the next line of standard input, or None at its end."""
+    return next(read_lines(sys.stdin.buffer, "standard input", _MAX_SECRET_BYTES), None)
 
 
 def confirm(question: str, declined_message: str) -> None:

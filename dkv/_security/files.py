@@ -1,7 +1,9 @@
 """Read key and certificate files, checking their size and permissions."""
 
 import os
+import shlex
 import stat
+from io import BytesIO
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,10 +15,11 @@ from dkv._host.files import (
     input_name,
     open_input,
 )
-from dkv._security.errors import CertificateError
+from dkv._host.text_input import read_text
+from dkv._security.errors import CertificateError, CorruptFileError
 
 MAX_FILE_BYTES = 4_096
-_MAX_COPY_BYTES = 64 * 1024
+_MAX_COPY_BYTES = 1024 * 1024  # More than any key, bundle or trust file may have.
 _MOUNT_HINT = (
     "mount it with mode 0440 and owner root, or with mode 0400 and the current user as owner "
     '(see "Key file permissions" in docs/reference/certificates.md)'
@@ -55,8 +58,11 @@ def make_rereadable(path: str) -> str:
 
 
 def read_unchecked(path: Path) -> bytes:
-    """Like `read_file`, but accept any size and permissions, and raise `OSError`."""
-    return _copies[path].data if path in _copies else path.read_bytes()
+    """Return enough of any file to recognise a key or a certificate in it, or raise `OSError`."""
+    if path in _copies:
+        return _copies[path].data
+    with path.open("rb") as stream:
+        return stream.read(_MAX_COPY_BYTES)
 
 
 def _read(path: Path, max_bytes: int) -> _Content:
@@ -71,7 +77,7 @@ def _read(path: Path, max_bytes: int) -> _Content:
 
 
 def read_file(path: Path, *, private: bool = False, max_bytes: int = MAX_FILE_BYTES) -> bytes:
-    """Return the content of a file.
+    """Return the content of a text file, as UTF-8 without a byte order mark.
 
     Args:
         path: The file.
@@ -79,20 +85,31 @@ def read_file(path: Path, *, private: bool = False, max_bytes: int = MAX_FILE_BY
         max_bytes: The size limit.
 
     Raises:
-        CertificateError: The file is missing, unreadable, too large or not private enough.
+        CertificateError: The file is missing, unreadable, too large, not text, or not private.
     """
     data, status = _copies.get(path) or _read(path, max_bytes + 1)
     if private and HAS_FILE_MODES and status and is_exposed(status.st_mode, status.st_uid):
-        hint = f"run `chmod 600 {path}`" if can_chmod(path, status.st_uid) else _MOUNT_HINT
+        command = f"chmod 600 {shlex.quote(str(path))}"
+        hint = f"run `{command}`" if can_chmod(path, status.st_uid) else _MOUNT_HINT
         raise CertificateError(
             f"{path} contains a private key but is accessible to other users "
             f"(mode {stat.S_IMODE(status.st_mode):04o}); {hint}"
         )
-    if len(data) > max_bytes:
-        raise CertificateError(
-            f"{path} is too large (over {max_bytes} bytes); check that it is the right file"
-        )
-    return data
+    return check_text(data, str(path), max_bytes)
+
+
+def check_text(data: bytes, name: str, max_bytes: int) -> bytes:
+    """Like `read_file`, for content in memory. `name` appears only in error messages.
+
+    Raises:
+        CertificateError: The content is too large, or is not text.
+    """
+    try:
+        return read_text(BytesIO(data), name, max_bytes).encode()
+    except FileError as error:
+        # A corrupt file may be replaced, which must not happen to one that still holds a key.
+        may_be_intact = len(data) > max_bytes or b"-----END" in data
+        raise (CertificateError if may_be_intact else CorruptFileError)(str(error)) from None
 
 
 def is_exposed(mode: int, owner: int) -> bool:

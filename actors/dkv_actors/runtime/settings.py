@@ -3,7 +3,7 @@
 This module reads no files, flags or environment variables. The CLI passes their values in.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
@@ -15,6 +15,8 @@ from dkv._release import MIN_SUPPORTED_LEVEL
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.limits import check_limits
 from dkv_actors.core.raft.settings import RaftSettings
+
+_LOOPBACK = "127.0.0.1"
 
 
 class CertificateFiles(NamedTuple):
@@ -50,6 +52,8 @@ class Settings(NamedTuple):
         policy: How much live data and history the key-value database may keep.
         slow_request_us: Requests that take longer are logged. 0 disables this.
         metrics: The address of the HTTP server for metrics, if any.
+        peer_prefers_loopback: Whether `narrow_to_loopback` may change `listen_peer`.
+        client_prefers_loopback: Whether it may change `listen_client`.
     """
 
     name: str
@@ -67,6 +71,25 @@ class Settings(NamedTuple):
     policy: StorageLimits = StorageLimits()
     slow_request_us: int = 0
     metrics: Address | None = None
+    peer_prefers_loopback: bool = False
+    client_prefers_loopback: bool = False
+
+    def narrow_to_loopback(self, member_addresses: Iterable[str]) -> "Settings":
+        """Move the ports that prefer it to 127.0.0.1, unless a member has another address.
+
+        Args:
+            member_addresses: The members' known addresses, as HOST:PORT. Empty ones are ignored.
+        """
+        addresses = (*member_addresses, *map(str, self.advertised.values()))
+        hosts = {address.rpartition(":")[0] for address in addresses if address}
+        if hosts - {_LOOPBACK}:
+            return self
+        peer = Address(_LOOPBACK, self.listen_peer.port)
+        client = Address(_LOOPBACK, self.listen_client.port)
+        return self._replace(
+            listen_peer=peer if self.peer_prefers_loopback else self.listen_peer,
+            listen_client=client if self.client_prefers_loopback else self.listen_client,
+        )
 
     def shared_options(self) -> dict[str, str]:
         """Return the options that should be equal on all members, as an operator would set them.

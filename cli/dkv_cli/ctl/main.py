@@ -11,6 +11,7 @@ import click
 
 from dkv import __version__
 from dkv._errors import DkvError
+from dkv._host.variable_names import DKVCTL_SETTINGS
 from dkv_cli.ctl.options import CtlCommand, CtlGroup, add_global_options
 from dkv_cli.ctl.suggestions import add_suggestion
 from dkv_cli.entry_point import LazyCommand, Program, run
@@ -21,6 +22,7 @@ class Root(Program, CtlGroup):
     """The root command. It groups the help by topic and suggests equivalents of etcdctl syntax."""
 
     group_class = CtlGroup
+    settings = DKVCTL_SETTINGS
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the global options, adding a suggestion to usage errors."""
@@ -82,7 +84,13 @@ def cli() -> None:
     """
 
 
-@click.command(cls=CtlCommand, short_help="Print a shell completion script.")
+class _CompletionCommand(CtlCommand):
+    def invoke(self, ctx: click.Context) -> Any:
+        """Skip the check of the environment, because a shell runs this command at its start."""
+        return click.Command.invoke(self, ctx)
+
+
+@click.command(cls=_CompletionCommand, short_help="Print a shell completion script.")
 @click.argument("shell", type=click.Choice(("bash", "zsh", "fish")))
 def completion(shell: str) -> None:
     """Print the shell completion script for bash, zsh or fish.

@@ -12,7 +12,7 @@ import click
 from click.core import ParameterSource
 
 from dkv._host.variables import read_variable
-from dkv_cli.entry_point import CommandGroup
+from dkv_cli.entry_point import CheckedCommand, CommandGroup
 from dkv_cli.output import FORMATS
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, Duration
 
@@ -268,7 +268,7 @@ def _store_value(ctx: click.Context, param: click.Parameter, value: Any) -> None
     global_options.sources[name] = ctx.get_parameter_source(param.name)
 
 
-class CtlCommand(click.Command):
+class CtlCommand(CheckedCommand):
     """A command that also accepts the global options after its name, hidden from its help."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

@@ -18,7 +18,9 @@ from dkv.client import Compare, Do, If
 from dkv_cli.parameter_types import INTEGER, LEASE
 from dkv_services.formatting.text import escape
 
-_QUOTED = rb""""(?:[^"\\]|\\.)*"|'[^']*'"""
+_MAX_TOKENS = 16  # More than any operation has.
+# The quantifiers are possessive, because the states for backtracking take 100 bytes per character.
+_QUOTED = rb""""(?:[^"\\]++|\\.)*+"|'[^']*'"""
 _TOKEN = re.compile(rb"""(%b|[^\s"']\S*)(?:\s+|$)""" % _QUOTED, re.DOTALL)
 _COMPARE = re.compile(
     rb"""(\w+)\(\s*(%b|[^\s"')][^\s)]*)\s*\)\s*([!=<>]*)(.*)""" % _QUOTED, re.DOTALL
@@ -170,6 +172,8 @@ def _tokenize(text: bytes) -> list[bytes]:
         match = _TOKEN.match(text, position)
         if match is None:
             raise click.UsageError("unterminated quote, or missing space after a closing quote")
+        if len(tokens) == _MAX_TOKENS:
+            raise click.UsageError("too many arguments; quote arguments that contain spaces")
         tokens.append(match[1])
         position = match.end()
     return tokens

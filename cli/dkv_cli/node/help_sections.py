@@ -2,6 +2,7 @@
 
 import click
 
+from dkv._host.variable_names import DKV_SETTINGS
 from dkv_cli.entry_point import Program
 from dkv_cli.node.settings import CERTIFICATE_OPTIONS
 
@@ -14,6 +15,7 @@ OPTIONS_BY_SECTION = {
         "insecure",
         "listen_client_address",
         "listen_peer_address",
+        "listen_all_interfaces",
         "env_file",
         "version",
         "help",
@@ -75,6 +77,8 @@ def option_sections(ctx: click.Context) -> dict[str, list[tuple[str, str]]]:
 
 class NodeProgram(Program):
     """The root command of `dkv`."""
+
+    settings = DKV_SETTINGS
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the commands, followed by the options by section."""

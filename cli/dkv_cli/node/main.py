@@ -7,7 +7,6 @@ Imports dominate the start-up time, so modules that are not always needed are im
 import os
 import sys
 from collections.abc import Callable
-from io import StringIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +14,6 @@ import click
 
 from dkv import __version__
 from dkv._errors import DkvError, ExitCode, Misconfigured
-from dkv._host.files import open_input
 from dkv._host.platforms import require_posix
 from dkv._host.text import printable_lines
 from dkv._limits import INT_MAX, MIB, MS, RequestLimits
@@ -24,7 +22,7 @@ from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.raft.settings import RETENTION
 from dkv_actors.core.timing import Timing
 from dkv_actors.runtime.etcd_port.version import DEFAULT_VERSION
-from dkv_cli.entry_point import LazyCommand, restore_default_signals, run
+from dkv_cli.entry_point import ENV_FILE, LazyCommand, check_variables, restore_default_signals, run
 from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.help_sections import NodeProgram
 from dkv_cli.node.settings import (
@@ -43,7 +41,7 @@ _GETTING_STARTED = """\
 dkv runs a node of a replicated key-value store. To get started, choose one of these:
 
   A single node on this machine, without authentication or encryption:
-    dkv --insecure --listen-peer-address 127.0.0.1:2380 --listen-client-address 127.0.0.1:3000
+    dkv --insecure
     dkvctl --insecure --endpoint 127.0.0.1:3000 put greeting hello    # in another terminal
 
   A secure three-node cluster on this machine:
@@ -75,16 +73,12 @@ def _certificate_file_options(command: Callable[..., None]) -> Callable[..., Non
 
 def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | None) -> None:
     """Use the file's `DKV_*` variables as defaults for `dkv`, `dkv restore` and `dkv recover`."""
-    if path is None:
+    if path is None or ctx.resilient_parsing:
         return
-    from dotenv import dotenv_values
+    from dkv_cli.node.env_file import EnvFile
 
-    # Decode leniently, because the file may belong to another program.
-    with open_input(path) as file:
-        text = file.read().decode("utf-8-sig", "surrogateescape")
-    if "\0" in text:
-        raise Misconfigured(f"{path} is not UTF-8 text; convert the file to UTF-8")
-    values = dotenv_values(stream=StringIO(text))
+    ctx.meta[ENV_FILE] = EnvFile(path)
+    values = ctx.meta[ENV_FILE].values
     names = [param.name for param in ctx.command.params if param.expose_value]
     options = {name: values.get(f"DKV_{name}".upper()) for name in names}
     defaults = {name: value for name, value in options.items() if value}  # Empty means unset.
@@ -123,6 +117,11 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     show_default=True,
     metavar="HOST:PORT",
     help="Address to listen on for client traffic.",
+)
+@click.option(
+    "--listen-all-interfaces",
+    is_flag=True,
+    help="Listen on all interfaces by default even with --insecure, as a container needs to.",
 )
 @click.option(
     "--initial-cluster",
@@ -175,7 +174,8 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 @click.option(
     "--insecure",
     is_flag=True,
-    help="Disable authentication and encryption. Every client gets admin permissions.",
+    help="Disable authentication and encryption. Every client gets admin permissions. Unless a "
+    "member has another address, the peer and client ports default to 127.0.0.1.",
 )
 @click.option(
     "--heartbeat-interval-ms",
@@ -383,6 +383,8 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
         ctx.auto_envvar_prefix = None
         return
     require_posix("running a node")
+    check_variables(ctx)
+    _reject_empty_identity(ctx)
     if all(ctx.get_parameter_source(name) is _FROM_DEFAULT for name in params):
         click.echo(_GETTING_STARTED, nl=False)
         return
@@ -397,7 +399,8 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
     resolve_exclusive_options(
         params, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_bytes")
     )
-    settings = build_settings(params)
+    defaulted = {name for name in params if ctx.get_parameter_source(name) is _FROM_DEFAULT}
+    settings = build_settings(params, defaulted)
     # The settings of the etcd port, if it is enabled.
     etcd = build_etcd_spec(params, explicit_options(ctx), settings)
     # The node may restart itself with exec, and then parses its options again. The env file could
@@ -449,6 +452,27 @@ def _reject_node_options(ctx: click.Context, params: dict[str, Any]) -> None:
                 f"{option} has no effect before `{command}`; put the subcommand first, "
                 f"as in `dkv {command} [OPTIONS]`"
             )
+
+
+def _reject_empty_identity(ctx: click.Context) -> None:
+    """Refuse an empty value where the default would start another node, in a new cluster.
+
+    Any other empty variable means unset, because that is how Compose passes on an unset one.
+    """
+    file = ctx.meta.get(ENV_FILE)
+    for name in ("name", "data_dir", "initial_cluster"):
+        variable = f"DKV_{name.upper()}"
+        if ctx.get_parameter_source(name) is not _FROM_DEFAULT:
+            if str(ctx.params[name]).strip():
+                continue
+            label = f"--{name.replace('_', '-')}"
+        elif variable in os.environ:
+            label = f"the environment variable {variable}"
+        elif file and variable in file.values:
+            label = f"{file.locations[variable]}: {variable}"
+        else:
+            continue
+        raise Misconfigured(f"{label} is empty; give it a value, or remove it to use the default")
 
 
 def _exit_with_error(error: "DkvError | ActorCrashError", log_format: str = "text") -> None:

@@ -1,5 +1,6 @@
 """Convert the options of `dkv` to the settings of a node."""
 
+from collections.abc import Collection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -41,8 +42,12 @@ def explicit_options(ctx: click.Context) -> set[str]:
     return {name for name in ctx.params if ctx.get_parameter_source(name) is source}
 
 
-def build_settings(params: dict[str, Any]) -> Settings:
+def build_settings(params: dict[str, Any], defaulted: Collection[str] = ()) -> Settings:
     """Convert click's parameters to node settings.
+
+    Args:
+        params: The values by name.
+        defaulted: The names of those that the user has not set.
 
     Raises:
         Misconfigured: An option is invalid.
@@ -62,6 +67,7 @@ def build_settings(params: dict[str, Any]) -> Settings:
     )
     retention = _build_log_retention(params["log_keep_entries"], params["log_keep_bytes"])
     topology = _resolve_topology(params, listen_peer, listen_client)
+    prefers_loopback = params["insecure"] and not params["listen_all_interfaces"]
     return Settings(
         name=name,
         data_dir=params["data_dir"] or Path(f"{name}.dkv"),
@@ -89,6 +95,8 @@ def build_settings(params: dict[str, Any]) -> Settings:
         ),
         slow_request_us=params["slow_request_ms"] * MS,
         metrics=_parse_metrics_address(params["metrics_address"]),
+        peer_prefers_loopback=bool(prefers_loopback) and "listen_peer_address" in defaulted,
+        client_prefers_loopback=bool(prefers_loopback) and "listen_client_address" in defaulted,
     )
 
 

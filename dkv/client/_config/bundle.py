@@ -9,9 +9,9 @@ A bundle contains, in this order:
 - the trust file.
 """
 
-import codecs
 import os
 import re
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -27,7 +27,7 @@ from dkv._security.certificate import (
     decode_certificate,
 )
 from dkv._security.errors import CertificateError, CorruptFileError, NotYetValidError
-from dkv._security.files import read_file
+from dkv._security.files import check_text, read_file
 from dkv._security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND, Identity
 from dkv._security.secrets import KEY_PEM_LABEL, decode_secret, derive_curve_pair
 from dkv._security.trust_file import AUTHORITY_PEM_LABEL, Trust, read_trust
@@ -57,7 +57,9 @@ class BundleText:
 
 def text_or_path(bundle: str | bytes | Path | BundleText) -> BundleText | str:
     """Classify a bundle argument: return contents as `BundleText`, and a path as a string."""
-    if isinstance(bundle, str) and ("-----BEGIN" in bundle or bundle.startswith(_HEADER)):
+    if isinstance(bundle, str) and (
+        "-----BEGIN" in bundle or bundle.removeprefix("\ufeff").startswith(_HEADER)
+    ):
         return BundleText(bundle.encode(errors="replace"))
     if isinstance(bundle, bytes):
         return BundleText(bundle)
@@ -125,7 +127,7 @@ class Bundle(NamedTuple):
             name = self.certificate.name
             role = self.certificate.role
             file = self.path.name if isinstance(self.path, Path) else f"{name}.dkvkey"
-            command = f"dkvctl certs client {name} --role {role} --bundle {file}"
+            command = f"dkvctl certs client {name} --role {role} --bundle {shlex.quote(file)}"
             message = (
                 f"{error}; to renew it, run `{command}` on the machine that has the CA key "
                 f"({AUTHORITY_KEY_FILE}), and replace this bundle with the new file"
@@ -153,7 +155,7 @@ def load_bundle(source: str | Path | BundleText) -> Bundle:
     """
     path = Path(source) if isinstance(source, str) else source
     if isinstance(path, BundleText):
-        text = path.content
+        text = check_text(path.content, str(path), MAX_BUNDLE_BYTES)
     else:
         text = read_file(path, private=True, max_bytes=MAX_BUNDLE_BYTES)
     try:
@@ -166,9 +168,7 @@ def load_bundle(source: str | Path | BundleText) -> Bundle:
 
 def _is_reformatted(text: bytes) -> bool:
     """Return whether the text has a key that is not laid out as in a file, or only a first line."""
-    if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return contains_secret_key(text.decode("utf-16", errors="replace"))
-    lines = text.decode(errors="replace").strip().splitlines()
+    lines = text.decode().strip().splitlines()
     if len(lines) == 1 and lines[0].startswith(_HEADER):
         return True
     is_intact = any(re.fullmatch(r"-----BEGIN [A-Z ]+ KEY-----\s*", line) for line in lines[:-1])
@@ -189,9 +189,7 @@ def _parse_bundle(path: Path | BundleText, text: bytes) -> Bundle:
             f"{path} is not a bundle (a file containing a certificate, its private key and the "
             "trust file); create one with `dkvctl certs client NAME --bundle FILE`"
         )
-    lines = [
-        line for line in text.decode(errors="replace").splitlines() if line.startswith(_ENDPOINTS)
-    ]
+    lines = [line for line in text.decode().splitlines() if line.startswith(_ENDPOINTS)]
     if len(lines) > 1:
         raise CorruptFileError(
             f"{path} has {len(lines)} endpoint lines, expected one; list all endpoints on one "

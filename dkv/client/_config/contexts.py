@@ -9,15 +9,18 @@
 
 import json
 import os
+from io import BytesIO
 from pathlib import Path
 from typing import NamedTuple
 
 from dkv._errors import Misconfigured
 from dkv._host.platforms import user_config_directory
+from dkv._host.text_input import read_text
 from dkv._host.variables import read_variable
 from dkv._ids import check_name
 from dkv.client._config.bundle import BundleText
 
+_MAX_FILE_BYTES = 64 * 1024
 _REMEDY = (
     "set XDG_CONFIG_HOME to an accessible directory, or pass --endpoint and credentials instead "
     "of using a context"
@@ -86,7 +89,8 @@ def find_context(name: str) -> Context:
 
 def current_name() -> str:
     """Return the name of the current context, or an empty string if there is none."""
-    return (read_if_exists(config_directory() / "current") or b"").decode(errors="replace").strip()
+    path = config_directory() / "current"
+    return _decode(path, read_if_exists(path) or b"").strip()
 
 
 def current_context() -> Context | None:
@@ -139,11 +143,16 @@ def read_if_exists(path: Path) -> bytes | None:
         Misconfigured: The file is unreadable.
     """
     try:
-        return path.read_bytes()
+        with path.open("rb") as file:
+            return file.read(_MAX_FILE_BYTES + 1)  # `_decode` refuses the extra byte.
     except FileNotFoundError:
         return None
     except OSError as error:
         raise _read_error(error) from None
+
+
+def _decode(path: Path, data: bytes) -> str:
+    return read_text(BytesIO(data), str(path), _MAX_FILE_BYTES)
 
 
 def _read_error(error: OSError) -> Misconfigured:
@@ -151,13 +160,17 @@ def _read_error(error: OSError) -> Misconfigured:
 
 
 def parse_context(name: str, text: bytes) -> Context | None:
-    """Parse a context's file, ignoring unknown fields. Return None if the file is corrupt."""
+    """Parse a context's file, ignoring unknown fields. Return None if the file is corrupt.
+
+    Raises:
+        Misconfigured: The file is too large, or is not UTF-8.
+    """
     defaults = Context._field_defaults
     try:
-        fields = json.loads(text)
+        fields = json.loads(_decode(context_path(name), text))
         endpoints = tuple(fields["endpoints"])
         options = {field: fields.get(field, default) for field, default in defaults.items()}
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         return None
     if any(type(value) is not type(defaults[field]) for field, value in options.items()):
         return None

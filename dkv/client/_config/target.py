@@ -10,7 +10,7 @@ precedence, they are:
 A source is read only if a setting is still missing. So the credentials may come from one source and
 the endpoints from a later one. If those two sources trust different CAs, they describe different
 clusters, and the combination is rejected. The current context can turn encryption off only for its
-own endpoints, and only if no credential variable is set but empty.
+own endpoints. It is refused if a variable suggests that another cluster or identity was meant.
 """
 
 import os
@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from dkv._errors import Misconfigured
 from dkv._host.files import inherited_descriptor
+from dkv._host.variable_names import CLIENT_SETTINGS, check_spelling, check_target_prefix
 from dkv._host.variables import read_variable
 from dkv._ids import parse_address, split_addresses
 from dkv._security.errors import CertificateError
@@ -114,6 +115,7 @@ def find_for_client() -> Context:
     Raises:
         Misconfigured: The settings are invalid or incomplete.
     """
+    check_spelling(CLIENT_SETTINGS)
     target = find_target()
     if target.bundle and not target.endpoints:
         raise Misconfigured(
@@ -164,6 +166,8 @@ def parse_endpoints(texts: Iterable[str], label: str) -> tuple[str, ...]:
     # of a key. So rejoin the pieces, and let `split_addresses` check the whole text.
     parts = list(texts)
     addresses = split_addresses(",".join(parts), label) if parts else []
+    # A space after a comma leaves an empty piece. A list of nothing else fails to parse.
+    addresses = [address for address in addresses if address.strip()] or addresses
     return tuple(str(parse_address(address.strip(), label)) for address in addresses)
 
 
@@ -176,19 +180,26 @@ def _iter_sources(options: TargetOptions) -> Iterator[tuple[str, Context]]:
         variables = _read_variables()
         yield "the environment variables", _build_context(variables, VARIABLES)
         context = find_context(variables.context) if variables.context else current_context()
-        if context is not None and context.insecure and not variables.context:
+        if context is not None and not variables.context:
+            _check_fallback(context, options)
             endpoints = parse_endpoints(options.endpoint or variables.endpoint, "endpoint")
-            context = context._replace(insecure=_may_inherit_insecure(context, endpoints))
+            if not set(endpoints) <= set(context.endpoints):
+                context = context._replace(insecure=False)
     if context is not None:
         yield f"the context {context.name}", context
 
 
-def _may_inherit_insecure(context: Context, endpoints: tuple[str, ...]) -> bool:
-    """Return whether an insecure context that nobody selected by name is what the caller means."""
-    # An empty variable suggests that a secret was meant to be there.
-    fields = ("bundle", "certs", *_DEFAULT_FILE_NAMES)
-    has_empty_variable = any(os.environ.get(VARIABLES[field]) == "" for field in fields)
-    return set(endpoints) <= set(context.endpoints) and not has_empty_variable
+def _check_fallback(context: Context, options: TargetOptions) -> None:
+    """Refuse the current context if a variable has failed to select something else."""
+    check_target_prefix()
+    # An empty variable suggests that a secret or an address was meant to be there.
+    for field, name in VARIABLES.items():
+        is_empty = name in os.environ and not os.environ[name].strip()
+        if is_empty and field != "insecure" and not getattr(options, field):
+            raise Misconfigured(
+                f"the environment variable {name} is empty; give it a value, or unset it to use "
+                f"the current context, {context.name}"
+            )
 
 
 def _read_variables() -> TargetOptions:

@@ -42,7 +42,7 @@ def read_progress(directory: Path) -> RotationProgress:
     path = directory / PROGRESS_FILE
     if not has_own_file(path):
         return RotationProgress()
-    step, _, state = read_file(path).decode(errors="replace").strip().partition(" ")
+    step, _, state = read_file(path).decode().strip().partition(" ")
     if step not in STEPS or state not in ("begun", "done"):
         raise CertificateError(
             f'{path} is corrupt; write the last step that you ran into it, as in "clients begun", '

@@ -160,6 +160,11 @@ class Node:
             )
         self._actors = actors
         self._disk_id = actors.disk_id
+        # Only now are the stored members known. The log has them even if local_settings.db is lost.
+        addresses = [*self._member_addresses.addresses.values()]
+        for member in actors.committed_members():
+            addresses += (member.peer_address, member.client_address)
+        settings = self._settings = settings.narrow_to_loopback(addresses)
         self._network = Network(
             settings, credentials, self._member_addresses, actors, report, self._collect_status
         )

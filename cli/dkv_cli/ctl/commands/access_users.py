@@ -16,6 +16,7 @@ from dkv_cli.ctl.commands.access_shared import (
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result
+from dkv_cli.prompts import prompt_secret, read_secret_line
 from dkv_services.admin.access_rules import find_user
 from dkv_services.etcd.limits import MAX_PASSWORD_BYTES
 
@@ -133,14 +134,11 @@ def _read_and_hash_password() -> str:
     )
 
     if sys.stdin.isatty():
-        user_input = click.prompt(
-            "New password", hide_input=True, confirmation_prompt=True, err=True
-        )
-        password = user_input.encode(errors="surrogateescape")
+        text = prompt_secret("New password", repeat=True)
     else:
-        password = sys.stdin.buffer.readline(MAX_PASSWORD_BYTES + 2).rstrip(b"\r\n")
-    text = password.decode(errors="ignore")
-    if not 0 < len(password) <= MAX_PASSWORD_BYTES or text.encode() != password:
+        text = read_secret_line() or ""
+    password = text.encode(errors="ignore")
+    if not 0 < len(password) <= MAX_PASSWORD_BYTES or password.decode() != text:
         raise click.UsageError(
             f"the password must be a single line of UTF-8, 1 to {MAX_PASSWORD_BYTES} bytes long"
         )

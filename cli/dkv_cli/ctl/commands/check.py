@@ -13,6 +13,8 @@ import click
 
 from dkv._errors import Misconfigured
 from dkv._host.files import input_name, open_input
+from dkv._host.text_input import read_lines
+from dkv._limits import MAX_VALUE_BYTES
 from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows, reserve_stdout_for
@@ -24,6 +26,7 @@ from dkv_services.admin.monitoring.state_hashes import (
 )
 from dkv_services.check.linearizability import KeyVerdict, RecordedOp, Report, read_history
 from dkv_services.check.linearizability import check as check_history
+from dkv_services.check.linearizability.operation import InvalidLineError
 from dkv_services.check.linearizability.workload import Workload, WorkloadResult
 from dkv_services.formatting.json_values import JsonObject
 from dkv_services.formatting.text import escape, format_count
@@ -196,10 +199,8 @@ def _read_history_file(file: Path) -> list[RecordedOp]:
     name = input_name(file)
     with open_input(file) as stream:
         try:
-            operations = read_history(line.decode() for line in stream)
-        except UnicodeDecodeError:
-            raise Misconfigured(f"{name} is not UTF-8 text") from None
-        except Misconfigured as error:
+            operations = read_history(read_lines(stream, name, MAX_VALUE_BYTES))
+        except InvalidLineError as error:
             raise Misconfigured(f"{name}: {error}") from None
     if not operations:
         raise Misconfigured(f"{name} contains no operations")

@@ -75,6 +75,10 @@ _wait_option = click.option(
 )
 
 
+def _parse_name(text: str) -> str:
+    return check_name(text, "node name")
+
+
 def _normalize_address(_ctx: click.Context, param: click.Parameter, text: str) -> str:
     """Validate and normalize an address here, so that an error names the option."""
     return str(parse_address(text, param.opts[0])) if text.strip() else ""
@@ -146,7 +150,7 @@ def _format_cells(row: JsonObject) -> JsonObject:
 
 # -- adding --------------------------------------------------------------------------------------
 @member.command()
-@click.argument("name")
+@click.argument("name", type=_parse_name)
 @click.argument("peer_address", metavar="[HOST:PORT]", default="", callback=_normalize_address)
 @_client_address_option
 @click.option(
@@ -249,7 +253,7 @@ def _wait_for_role(client: Client, name: str, role: str, timeout_s: float) -> No
 
 # -- all members at once -------------------------------------------------------------------------
 @member.command(name="set")
-@click.argument("names", nargs=-1, required=True)
+@click.argument("names", type=_parse_name, nargs=-1, required=True)
 @click.option("--no-wait", is_flag=True, help="Do not wait for new members to join.")
 @click.option(
     "--wait",
@@ -281,7 +285,7 @@ def set_members(
 
     If the command is interrupted, rerun it to resume.
     """
-    desired_names = {check_name(name) for name in names}
+    desired_names = set(names)
     if len(desired_names) > MAX_MEMBERS:
         raise click.UsageError(
             f"a cluster can have at most {MAX_MEMBERS} members, got {len(desired_names)} names"
@@ -306,7 +310,7 @@ def set_members(
 
 # -- other changes -------------------------------------------------------------------------------
 @member.command()
-@click.argument("name")
+@click.argument("name", type=_parse_name)
 @_force_option
 @_dry_run_option
 @click.pass_obj
@@ -326,7 +330,7 @@ def promote(global_options: GlobalOptions, name: str, force: bool, dry_run: bool
 
 
 @member.command()
-@click.argument("name")
+@click.argument("name", type=_parse_name)
 @_force_option
 @_dry_run_option
 @click.pass_obj
@@ -353,7 +357,7 @@ def _remove(global_options: GlobalOptions, name: str, *, force: bool, dry_run: b
 
 
 @member.command()
-@click.argument("name")
+@click.argument("name", type=_parse_name)
 @_peer_address_option
 @_client_address_option
 @click.option("--certificate", type=FILE, help="The node's new certificate, after a key rotation.")
@@ -395,8 +399,8 @@ def update(
 
 
 @member.command()
-@click.argument("old")
-@click.argument("new", default="")
+@click.argument("old", type=_parse_name)
+@click.argument("new", type=_parse_name, required=False)
 @_peer_address_option
 @_client_address_option
 @_force_option
@@ -406,7 +410,7 @@ def update(
 def replace(
     global_options: GlobalOptions,
     old: str,
-    new: str,
+    new: str | None,
     peer_address: str,
     client_address: str,
     force: bool,

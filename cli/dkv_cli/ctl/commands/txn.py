@@ -8,6 +8,9 @@ from typing import Any, TypeVar
 
 import click
 
+from dkv._host.text import printable
+from dkv._host.text_input import read_lines
+from dkv._limits import MAX_TXN_PARTS, MAX_VALUE_BYTES
 from dkv.client import Deleted, Outcome, Rejected
 from dkv_cli.ctl.commands.list_keys import format_token
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
@@ -23,6 +26,9 @@ T = TypeVar("T")
 Lines = Sequence[bytes]
 _PROMPTS = "Comparisons", "Operations to run on success", "Operations to run on failure"
 _MAX_EXCERPT_BYTES = 80  # How much of an invalid line an error message quotes.
+# Enough for the largest transaction that a node can be configured to accept.
+_MAX_INPUT_BYTES = 2 * MAX_VALUE_BYTES
+_MAX_INPUT_LINES = 2 * MAX_TXN_PARTS
 
 
 @click.command(cls=CtlCommand)
@@ -105,7 +111,7 @@ def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Line
 def _read_paragraphs() -> list[Lines]:
     """Read the compares and the two branches from standard input, separated by empty lines."""
     is_interactive = sys.stdin.isatty()
-    lines = (line.strip() for line in sys.stdin.buffer)
+    lines = _read_input()
     paragraphs: list[Lines] = []
     for prompt in _PROMPTS:
         if is_interactive:
@@ -121,13 +127,28 @@ def _read_paragraphs() -> list[Lines]:
     return paragraphs
 
 
+def _read_input() -> Iterator[bytes]:
+    size = 0
+    for number, text in enumerate(
+        read_lines(sys.stdin.buffer, "the transaction", _MAX_INPUT_BYTES)
+    ):
+        line = text.encode()
+        size += len(line)
+        if size > _MAX_INPUT_BYTES or number >= _MAX_INPUT_LINES:
+            raise click.UsageError(
+                f"the transaction is too large: the limits are {_MAX_INPUT_BYTES:,} bytes and "
+                f"{_MAX_INPUT_LINES:,} lines"
+            )
+        yield line.strip()
+
+
 def _parse_lines(parse: Callable[[bytes], T], lines: Lines) -> list[T]:
     results = []
     for line in lines:
         try:
             results.append(parse(line))
         except click.UsageError as error:
-            excerpt = line[:_MAX_EXCERPT_BYTES].decode(errors="replace")
+            excerpt = printable(line[:_MAX_EXCERPT_BYTES].decode(errors="replace"))
             raise click.UsageError(f"`{excerpt}`: {error.message}") from None
     return results
 
