@@ -19,14 +19,16 @@ from copy import copy
 from functools import partial
 from typing import Any
 
+from amqp.exceptions import MessageNacked
 from celery import beat, schedules
 
 from dkv import lowlevel
 from dkv.client import AsyncClient, Client, Invalid, Misconfigured
 from dkv.client._concurrency.gevent_compat import SharedEvent
 from dkv.recipes import AsyncScheduledRun, AsyncScheduledTask
-from dkv.recipes._base import check_count
+from dkv.recipes._base import AsyncBackgroundRecipe, check_count
 from dkv.recipes._blocking import run_into_future
+from dkv.recipes._scheduled_task.entry_list import EntryList
 from dkv.recipes._scheduled_task.task import Slots
 
 __all__ = ["Scheduler"]
@@ -55,7 +57,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     max_interval = 5
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._tasks: list[AsyncScheduledTask] | None = None
+        self._tasks: list[AsyncBackgroundRecipe] | None = None
         self._resources = ExitStack()
         # For each entry, the due time of the last run that went through `apply_entry`.
         self._applied_runs: dict[str, float] = {}
@@ -65,6 +67,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self.apply_async: Callable[..., Any] = self._apply_and_keep_error
         super().__init__(*args, **kwargs)
         self._prefix = _read_prefix(self.app.conf)
+        _enable_publisher_confirms(self.app)
 
     @property
     def info(self) -> str:
@@ -97,7 +100,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             else:
                 signalled.wait(self.max_interval)
         for task in self._tasks:
-            if task.error:
+            if task.error is not None:
                 raise task.error
         return 0
 
@@ -115,22 +118,24 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._send_errors[_entry_name.get(entry.name)] = error
             raise
 
-    def _start_tasks(self) -> list[AsyncScheduledTask]:
+    def _start_tasks(self) -> list[AsyncBackgroundRecipe]:
+        _enable_publisher_confirms(self.app)  # A handler of `beat_init` may have changed settings.
         with ExitStack() as stack:
             background = lowlevel.background_runner(stack.enter_context(Client()))
             sender = _SendPool(background, self.app.conf.broker_pool_limit)
             stack.callback(sender.close)
-            tasks = self._create_tasks(background.kv, sender)
+            entries = self._create_tasks(background.kv, sender)
+            tasks = [EntryList(background.kv, self._prefix, entries), *entries.values()]
             stack.callback(background.run_cleanup, partial(_close_tasks, tasks, sender))
             for task in tasks:
                 background.run(partial(task.start, wait=False))
             self._resources = stack.pop_all()
         return tasks
 
-    def _create_tasks(self, kv: AsyncClient, sender: "_SendPool") -> list[AsyncScheduledTask]:
+    def _create_tasks(self, kv: AsyncClient, sender: "_SendPool") -> dict[str, AsyncScheduledTask]:
         max_attempts = _read_setting(self.app.conf, "beat_dkv_max_attempts", _DEFAULT_MAX_ATTEMPTS)
         check_count("beat_dkv_max_attempts", max_attempts)
-        tasks = []
+        tasks = {}
         refusals = []
         for name, entry in self.schedule.items():
             send = partial(sender.send, name, partial(self._send, entry))
@@ -138,7 +143,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 options = self._translate(entry.schedule) | {"max_attempts": max_attempts}
                 task = AsyncScheduledTask(kv, f"{self._prefix}{name}", send, **options)
                 task._share_slots(sender.slots)
-                tasks.append(task)
+                tasks[str(name)] = task
             except (Invalid, Misconfigured) as error:
                 refusals.append(f"\n  {name!r}: {error}")
         if refusals:
@@ -172,8 +177,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._applied_runs[entry.name] = due_s
             _unshare_headers(entry)
             self.apply_entry(entry)
-        if error := self._send_errors.get(entry.name):
-            raise error
+        if (error := self._send_errors.get(entry.name)) is None:
+            return
+        if isinstance(error.__context__, MessageNacked):  # It has no message for Celery to quote.
+            raise MessageNacked(
+                f"the broker has rejected the task of {entry.name!r}; see whether its queue is full"
+            ) from error
+        raise error
 
 
 class _SendPool:
@@ -262,7 +272,7 @@ class _SendThread:
                 self._jobs.popleft()()
 
 
-async def _close_tasks(tasks: list[AsyncScheduledTask], sender: _SendPool) -> None:
+async def _close_tasks(tasks: list[AsyncBackgroundRecipe], sender: _SendPool) -> None:
     """Close all tasks at once, so that none takes over the slot of one that has stopped."""
     timer = asyncio.get_running_loop().call_later(_SHUTDOWN_TIMEOUT_S, sender.abandon)
     await asyncio.gather(*(task.close() for task in tasks))
@@ -298,6 +308,18 @@ def _defer_signals() -> Iterator[threading.Event]:
             signal.signal(signum, handler)
         for number in pending:
             signal.raise_signal(number)
+
+
+def _enable_publisher_confirms(app: Any) -> None:
+    """Make a send wait until RabbitMQ has the task, unless the application has made a choice."""
+    options = app.conf.broker_transport_options
+    # Other brokers do not know the option, and SQLAlchemy's transport would fail on it.
+    if "confirm_publish" in options or app.connection_for_write().transport.driver_type != "amqp":
+        return
+    # In Celery 5.6, a Django setting would overrule a new dictionary.
+    options["confirm_publish"] = True
+    # Celery keeps the pools that it has used, with their options, and cannot be asked to drop them.
+    app._pool = app.amqp._producer_pool = None
 
 
 def _unshare_headers(entry: Any) -> None:

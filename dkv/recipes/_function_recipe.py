@@ -84,12 +84,15 @@ class AsyncFunctionRecipe(AsyncBackgroundRecipe):
     def _log_failure(self, error: BaseException) -> None:
         """Log the error of the current call. A blocking function's own thread calls this too."""
 
-    async def _stop_function(self, run: asyncio.Task[Any]) -> None:
-        """Cancel the function, and wait until it has finished."""
+    def _cancel_function(self, run: asyncio.Task[Any]) -> None:
         # A second cancellation would interrupt the function's cleanup.
         if run is not self._cancelled_run:
             self._cancelled_run = run
             run.cancel()
+
+    async def _stop_function(self, run: asyncio.Task[Any]) -> None:
+        """Cancel the function, and wait until it has finished."""
+        self._cancel_function(run)
         while not run.done():
             await _timers.wait([run], timeout=_SLOW_STOP_WARNING_S)
             if not run.done():

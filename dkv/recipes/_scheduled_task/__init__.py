@@ -8,9 +8,10 @@ the lock `NAME/.running`. Its holder claims the run in the record, calls the fun
 the outcome. The others wait until the lock is free. If the record then still has a claim, its
 replica has died.
 
-    schedule   when runs are due
-    record     the record's format, and reading and writing it
-    planner    what a record and the time call for, without I/O
-    task       the loop that follows the plan, and calls the function
-    blocking   the classes for `Client`
+    schedule     when runs are due
+    record       the record's format, and reading and writing it
+    planner      what a record and the time call for, without I/O
+    task         the loop that follows the plan, and calls the function
+    blocking     the classes for `Client`
+    entry_list   which tasks an application has, for the Celery scheduler
 """

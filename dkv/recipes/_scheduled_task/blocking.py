@@ -18,8 +18,8 @@ class ScheduledRun(BaseLeadership):
         due: When the run was due, as an aware datetime in the task's time zone.
         attempt: The number of this attempt, from 1.
         stopping: A `threading.Event` that is set when the function must end, because the lease is
-            lost, or the task is being closed and `shutdown_timeout` has passed. A function that
-            returns has finished the run, so raise an exception to give up.
+            lost, `close` was interrupted, or `shutdown_timeout` has passed. A function that returns
+            has finished the run, so raise an exception to give up.
     """
 
     def __init__(self, background: BackgroundRunner, inner: AsyncScheduledRun) -> None:
@@ -38,13 +38,17 @@ class ScheduledTask(FunctionRecipe[AsyncScheduledTask]):
         task = ScheduledTask(kv, "jobs/invoices", send_invoices, cron="0 2 * * *")
         task.start(wait=False)
 
+    Closing the task lets a run in progress finish, under its lock. Interrupting `close`, as with
+    Ctrl-C, tells the function to stop. Close the task before its client, whose closing stops a run.
+
     Args:
         kv: The client, which needs write access to the key `name` and the prefix `name/`.
-        name: The key of the task's record. `start` raises `Invalid` if it holds anything else.
+        name: The key of the task's record. `start` raises `Invalid` if it holds anything else, or
+            if another task of this name is running on this client.
         function: Called with a `ScheduledRun`, on a separate thread. If it raises, the exception is
             logged, and the attempt has failed.
-        cron: A cron expression with five fields, or with six if it begins with the seconds.
-            Names such as "@daily" work too.
+        cron: A cron expression with five fields, or a name such as "@daily".
+        seconds_first: Whether `cron` has six fields, of which the first is the seconds.
         every: Instead of `cron`, run at each multiple of this many seconds since the Unix epoch.
         timezone: The time zone of `cron`, such as "Europe/Berlin".
         ttl: Seconds after which the others notice that a replica has died in mid-run. If dkv is
@@ -55,7 +59,7 @@ class ScheduledTask(FunctionRecipe[AsyncScheduledTask]):
         max_delay: Skip a run whose first attempt would be more than this many seconds late.
             Default: no limit.
         shutdown_timeout: Seconds for which closing the task lets a run continue, before it tells
-            the function to stop.
+            the function to stop. Default: no limit.
 
     Raises:
         Invalid: `name` is empty, a number is out of range, or the schedule or time zone is invalid.
@@ -68,13 +72,14 @@ class ScheduledTask(FunctionRecipe[AsyncScheduledTask]):
         function: Callable[[ScheduledRun], object],
         *,
         cron: str | None = None,
+        seconds_first: bool = False,
         every: float | None = None,
         timezone: str = "UTC",
         ttl: float = 10.0,
         max_attempts: int = 1,
         retry_delay: float = 5.0,
         max_delay: float | None = None,
-        shutdown_timeout: float = 5.0,
+        shutdown_timeout: float | None = None,
     ) -> None:
         background = get_background(kv, self)
         inner = AsyncScheduledTask(
@@ -82,6 +87,7 @@ class ScheduledTask(FunctionRecipe[AsyncScheduledTask]):
             name,
             self._run_attempt,
             cron=cron,
+            seconds_first=seconds_first,
             every=every,
             timezone=timezone,
             ttl=ttl,

@@ -2,11 +2,24 @@
 
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from dkv.recipes._scheduled_task.record import Attempt, Record, SkippedRuns
 from dkv.recipes._scheduled_task.schedule import TaskSchedule
+
+
+class Absence(NamedTuple):
+    """What is known of a time in which a task was not part of its application.
+
+    Attributes:
+        since: When the task was removed.
+        seen_at: When it was last known to be absent.
+    """
+
+    since: datetime
+    seen_at: datetime
 
 
 @dataclass(frozen=True)
@@ -26,6 +39,12 @@ class Planner:
         if record.schedule != description:
             record = replace(record, schedule=description, since=since)
         return self._with_next_due(record)
+
+    def was_due_during(self, absence: Absence, record: Record, returned_at: datetime) -> bool:
+        """Return whether a run was due while the task was absent, so that nobody has missed it."""
+        if record.handled_until > absence.seen_at:  # Some replica has had the task since.
+            return False
+        return self.schedule.next_after(max(record.handled_until, absence.since)) <= returned_at
 
     def wake_time(self, record: Record, now: datetime) -> datetime:
         """Return from when `advance` has work to do with the result of `adopt`."""

@@ -13,6 +13,8 @@ _EPOCH = datetime.fromtimestamp(0, UTC)
 _MIN_INTERVAL_S = 0.001
 _MAX_INTERVAL_S = 1e9
 _FIELDS_WITH_SECONDS = 6
+# An expression that lists every value of every field has about half as many.
+_MAX_EXPRESSION_CHARS = 1_000
 # From crontab(5). The record gets the fields, so both spellings are the same schedule.
 _NICKNAMES = {
     "@hourly": "0 * * * *",
@@ -71,21 +73,14 @@ class IntervalSchedule(TaskSchedule):
 class CronSchedule(TaskSchedule):
     """A cron expression, which treats daylight saving as Debian's cron does."""
 
-    def __init__(self, expression: str, timezone: str) -> None:
-        if not isinstance(expression, str):
-            raise _invalid(f"`cron` is {expression!r}; pass a string such as '0 2 * * *'")
-        fields = _NICKNAMES.get(expression.strip(), expression).split()
-        if fields and fields[0].startswith("@"):
-            raise _invalid(
-                f"cron expression {expression!r} is not supported; give five fields, or one of "
-                + ", ".join(_NICKNAMES)
-            )
+    def __init__(self, expression: str, timezone: str, *, seconds_first: bool = False) -> None:
+        fields = _split_fields(expression, seconds_first)
         self._expression = " ".join(fields)
         self.zone = _load_zone(timezone)
         self.description = f"{self._expression} ({timezone})"
         self.next_after(_EPOCH)  # Raises if the expression is invalid.
         has_fixed_offset = self.zone.utcoffset(None) is not None
-        if len(fields) == _FIELDS_WITH_SECONDS and fields[2] != "*" and not has_fixed_offset:
+        if seconds_first and fields[2] != "*" and not has_fixed_offset:
             raise _invalid(
                 f"cron expression {expression!r} has seconds and a fixed hour, so daylight saving "
                 f"in {timezone} could skip or repeat a run; use five fields, or UTC"
@@ -102,6 +97,8 @@ class CronSchedule(TaskSchedule):
                     return due
         except CronSimError as error:
             problem = f"is invalid ({str(error).lower()})"
+        except ValueError:  # cronsim passes characters such as "²" to `int`.
+            problem = "is invalid (bad number)"
         else:
             problem = "never matches"
         raise _invalid(
@@ -110,15 +107,48 @@ class CronSchedule(TaskSchedule):
         )
 
 
-def parse_schedule(cron: str | None, every: float | None, timezone: str) -> TaskSchedule:
+def parse_schedule(
+    cron: str | None, every: float | None, timezone: str, *, seconds_first: bool = False
+) -> TaskSchedule:
     """Build the schedule for the arguments of `ScheduledTask`, or raise `Invalid`."""
     if cron is not None and every is None:
-        return CronSchedule(cron, str(timezone))
+        return CronSchedule(cron, str(timezone), seconds_first=seconds_first)
     if every is None or cron is not None:
         raise _invalid("a scheduled task needs one schedule; pass either `cron` or `every`")
     if str(timezone) != "UTC":
         raise _invalid("`every` counts from the Unix epoch in any zone; for `timezone`, use `cron`")
+    if seconds_first:
+        raise _invalid("`seconds_first` applies only to `cron`; remove it")
     return IntervalSchedule(every)
+
+
+def _split_fields(expression: str, seconds_first: bool) -> list[str]:
+    if not isinstance(expression, str):
+        raise _invalid(f"`cron` is {expression!r}; pass a string such as '0 2 * * *'")
+    if len(expression) > _MAX_EXPRESSION_CHARS:
+        raise _invalid(
+            f"the cron expression has {len(expression):,} characters, but the limit is "
+            f"{_MAX_EXPRESSION_CHARS:,}; give five fields, as in '30 2 * * MON-FRI'"
+        )
+    fields = _NICKNAMES.get(expression.strip(), expression).split()
+    if fields and fields[0].startswith("@"):
+        raise _invalid(
+            f"cron expression {expression!r} is not supported; give five fields, or one of "
+            + ", ".join(_NICKNAMES)
+        )
+    option = "`seconds_first=True`, or `--seconds-first` for `dkvctl cron`"
+    if len(fields) == _FIELDS_WITH_SECONDS and not seconds_first:
+        raise _invalid(
+            f"cron expression {expression!r} has six fields. In dkv the seconds come first, but "
+            f"croniter puts them last, and others end with the year; begin with the seconds and "
+            f"add {option}"
+        )
+    if len(fields) != _FIELDS_WITH_SECONDS and seconds_first:
+        raise _invalid(
+            f"cron expression {expression!r} does not have six fields; begin it with the seconds, "
+            f"or remove {option}"
+        )
+    return fields
 
 
 def _load_zone(name: str) -> tzinfo:

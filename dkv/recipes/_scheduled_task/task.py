@@ -11,6 +11,7 @@ from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -43,7 +44,7 @@ from dkv.recipes._base import (
 )
 from dkv.recipes._function_recipe import AsyncFunctionRecipe, BaseLeadership
 from dkv.recipes._permit import wait_for_change
-from dkv.recipes._scheduled_task.planner import Planner
+from dkv.recipes._scheduled_task.planner import Absence, Planner
 from dkv.recipes._scheduled_task.record import (
     RUN_LOCK,
     START_LOCK,
@@ -62,6 +63,8 @@ _WARNING_INTERVAL_S = 60.0
 
 # The work of a turn. It gets the permit, and a time that is safe to record.
 _Turn = Callable[[AsyncLeaderPermit, datetime], Awaitable[None]]
+# The task that was last started for each client's `id` and each name.
+_started_tasks: "WeakValueDictionary[tuple[int, bytes], AsyncScheduledTask]" = WeakValueDictionary()
 
 
 class _ClockError(Invalid):
@@ -116,13 +119,14 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         function: Callable[[AsyncScheduledRun], Awaitable[object]],
         *,
         cron: str | None = None,
+        seconds_first: bool = False,
         every: float | None = None,
         timezone: str = "UTC",
         ttl: float = 10.0,
         max_attempts: int = 1,
         retry_delay: float = 5.0,
         max_delay: float | None = None,
-        shutdown_timeout: float = 5.0,
+        shutdown_timeout: float | None = None,
     ) -> None:
         self._prefix = name_prefix(name)
         key = self._prefix[:-1]
@@ -131,19 +135,53 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         max_delay = math.inf if max_delay is None else max_delay
         check_count("max_attempts", max_attempts)
         check_seconds("retry_delay", retry_delay)
-        check_seconds("shutdown_timeout", shutdown_timeout)
+        if shutdown_timeout is not None:
+            check_seconds("shutdown_timeout", shutdown_timeout)
         check_seconds("max_delay", max_delay)
         if not max_delay:
             message = "`max_delay` is 0, which would skip every run; allow at least a few seconds"
             raise Invalid(Code.BAD_REQUEST, message)
-        schedule = parse_schedule(cron, every, timezone)
+        schedule = parse_schedule(cron, every, timezone, seconds_first=seconds_first)
         self._planner = Planner(schedule, max_attempts, retry_delay, max_delay)
         self._store = RecordStore(kv, key)
         self._ttl = ttl
         self._shutdown_timeout = shutdown_timeout
         self._pause = RetryPause(kv, f"run {self._description}")
         self._slots: Slots | None = None
+        self._find_absence: Callable[[], Awaitable[Absence | None]] | None = None
+        # Set once the record has this replica's schedule, and accounts for any absence.
+        self._has_stored_schedule = asyncio.Event()
         self._reset_state()
+
+    async def close(self) -> None:
+        """Stop the task, and wait until a run in progress has finished and is recorded.
+
+        Cancelling this call cancels the function. The task keeps the run's lock until the function
+        has ended, for which you can wait by calling this again.
+        """
+        try:
+            await super().close()
+        except asyncio.CancelledError:
+            self._is_stopping = True
+            if self._call:
+                self._cancel_function(self._call)
+            raise
+
+    def _start_task(self) -> None:
+        identity = (id(self._kv), self._prefix)
+        other = _started_tasks.get(identity)
+        if other and other.running and not other._is_closed:
+            raise Invalid(
+                Code.BAD_REQUEST,
+                f"another {self._description} is running on this client, and the two would take "
+                "each other's runs; give each job its own name, or each replica its own client",
+            )
+        super()._start_task()
+        _started_tasks[identity] = self
+
+    def _omit_absent_runs(self, find_absence: Callable[[], Awaitable[Absence | None]]) -> None:
+        """Start as a new task does if a run was due during an absence, instead of making it up."""
+        self._find_absence = find_absence
 
     def _share_slots(self, slots: Slots) -> None:
         """Call the function only while no other task in the same slot calls its own.
@@ -193,6 +231,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         """Read the record, and then wait for the next run, or try to change the record."""
         stored = await self._store.read()
         record = stored.record
+        is_returning = record is not None and await self._is_returning(record)
         now = self._now()
         if record and record.handled_until > now + _MAX_CLOCK_LEAD:
             raise _ClockError(
@@ -200,12 +239,16 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
                 f"the task's record has reached {record.handled_until.isoformat()}; correct this "
                 "clock, or delete the task's key if its time is wrong",
             )
+        if is_returning:
+            await self._compete(START_LOCK, stored, partial(self._store_return, stored))
+            return
         if record and record.schedule == self._planner.schedule.description:
             self._handled_until = record.handled_until
         if record is None or self._handled_until is None:
             # This has a lock of its own, so that a start does not wait for a long run.
             await self._compete(START_LOCK, stored, partial(self._store_schedule, stored))
             return
+        self._has_stored_schedule.set()
         self._set_ready()
         self._warn_of_rival_schedule(record)
         record = self._planner.adopt(record, since=self._handled_until)
@@ -217,6 +260,12 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         with self._held_slot:
             waited = await self._take_slot(record)
             await self._compete(RUN_LOCK, stored, partial(self._advance, stored, record, waited))
+
+    async def _is_returning(self, record: Record) -> bool:
+        if self._find_absence is None or self._handled_until is not None:
+            return False
+        absence = await self._find_absence()
+        return bool(absence and self._planner.was_due_during(absence, record, self._checked_at))
 
     async def _take_slot(self, record: Record) -> timedelta:
         """Wait for a slot, if the task shares any, and return how long that took."""
@@ -298,6 +347,20 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
             )
             if stored.record:
                 self._log_run_before_change(stored.record, record)
+
+    async def _store_return(
+        self, stored: StoredRecord, permit: AsyncLeaderPermit, now: datetime
+    ) -> None:
+        assert stored.record
+        since = min(self._checked_at, now)
+        record = self._planner.adopt(replace(stored.record, since=since), since)
+        if await self._store.write(record, stored, permit.held):
+            logger.warning(
+                "%s does not make up the runs that were due while it was removed, and is next due "
+                "at %s",
+                self._description,
+                record.next_due.isoformat(),
+            )
 
     def _log_run_before_change(self, before: Record, after: Record) -> None:
         # The change may be older than it looks, if a replica of the old version had the last claim.

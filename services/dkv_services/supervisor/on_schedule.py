@@ -41,9 +41,10 @@ class ScheduleRunner:
         self._grace_s = grace_s
         self._log = log
         self._task: asyncio.Task[Any] | None = None
+        self._has_second_signal = False
 
     async def run(self, client_options: dict[str, Any], task_options: dict[str, Any]) -> None:
-        """Follow the schedule until a signal arrives, and then close the task.
+        """Follow the schedule until a signal arrives, and let a run finish until another does.
 
         Args:
             client_options: Keyword arguments for `AsyncClient`.
@@ -66,9 +67,14 @@ class ScheduleRunner:
                 await task.run(wait=False)
 
     def _handle_signal(self, signum: int) -> None:
-        # A second cancellation would close the client, and so free the lock, in mid-run.
-        if self._task is not None and not self._task.cancelling():
-            self._log(f"stopping after {signal.Signals(signum).name}")
+        assert self._task is not None
+        name = signal.Signals(signum).name
+        if self._task.cancelling():
+            # A second cancellation would close the client before the command's processes are gone.
+            self._log(f"stopping at once after {name}")
+            self._has_second_signal = True
+        else:
+            self._log(f"stopping after {name}; a run in progress may finish until a second signal")
             self._task.cancel()
 
     async def _run_command(self, run: AsyncScheduledRun) -> None:
@@ -76,7 +82,9 @@ class ScheduleRunner:
         must_stop = False
 
         def get_remaining_s() -> float:
-            return 0 if must_stop else time_until_sigterm(run.remaining, self._ttl_s, self._grace_s)
+            if must_stop or self._has_second_signal:
+                return 0
+            return time_until_sigterm(run.remaining, self._ttl_s, self._grace_s)
 
         variables = {
             "DKV_RUN_DUE": run.due.isoformat(),
@@ -94,6 +102,8 @@ class ScheduleRunner:
             must_stop = True
             command.send_deadline()
         report = await outcome
+        if self._has_second_signal and not must_stop:
+            reason = "dkvctl has received a second signal"
         program = escape(self._argv[0])
         # Many programs exit with code 0 on SIGTERM, although their work is incomplete.
         if report.timed_out:

@@ -175,6 +175,18 @@ SCHEDULED_TASK = (
         (Edit(AsyncScheduledTask, "_end_turn", "self._shutdown_timeout", "0"),),
     ),
     Mutant(
+        "close_cuts_off_a_long_run",
+        "A deployment stops a run after a few seconds.",
+        scenarios.close_lets_a_long_run_finish_under_its_lock,
+        (Edit(AsyncScheduledTask, "_end_turn", "self._shutdown_timeout", "5"),),
+    ),
+    Mutant(
+        "cancelled_close_leaves_the_run",
+        "Nothing can stop the run of a closing task.",
+        scenarios.cancelled_close_stops_the_run,
+        (Edit(AsyncScheduledTask, "close", "self._cancel_function(self._call)", "pass"),),
+    ),
+    Mutant(
         "run_outlasts_its_lease",
         "The function is not stopped when the lease is lost.",
         scenarios.lost_lease_stops_the_function_and_spares_the_retry,

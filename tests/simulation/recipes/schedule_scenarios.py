@@ -241,9 +241,9 @@ def run_is_made_up_after_an_outage_since_the_start(fleet: Fleet) -> None:
 @_scenario
 def only_the_latest_run_of_a_year_is_made_up(fleet: Fleet) -> None:
     fleet.run_to(3)
-    fleet.deploy(every=None, cron="* * * * * *").kill()
+    fleet.deploy(every=None, cron="* * * * * *", seconds_first=True).kill()
     fleet.world.nodes["n1"].wall_offset_ms = _YEAR_S * 1_000
-    fleet.deploy(every=None, cron="* * * * * *", ahead_s=_YEAR_S)
+    fleet.deploy(every=None, cron="* * * * * *", seconds_first=True, ahead_s=_YEAR_S)
     fleet.run_to(3.9)
     assert (fleet.runs, fleet.skipped) == ([(_YEAR_S + 3, 1)], [4, _YEAR_S + 2])
     assert "skips the runs" in fleet.log
@@ -415,6 +415,34 @@ def close_gives_the_run_its_shutdown_timeout(fleet: Fleet) -> None:
 
 
 @_scenario
+def close_lets_a_long_run_finish_under_its_lock(fleet: Fleet) -> None:
+    fleet.work_s = 30
+    replica = fleet.deploy()
+    fleet.run_to(10.5)
+    fleet.deploy()
+    replica.run(replica.task.close(), 60 * SECOND)
+    assert not fleet.cancelled_at
+    assert fleet.outcomes[:2] == ["running", "succeeded"]
+    assert all(start.at >= 40 for start in fleet.starts[1:])
+
+
+@_scenario
+def cancelled_close_stops_the_run(fleet: Fleet) -> None:
+    async def close_impatiently() -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(replica.task.close(), 1)
+
+    fleet.work_s = 30
+    replica = fleet.deploy()
+    fleet.run_to(10.5)
+    replica.run(close_impatiently())
+    fleet.run_to(12)
+    assert fleet.outcomes == ["running", "interrupted"]
+    assert 11.5 <= fleet.cancelled_at[0] < 11.6
+    assert not fleet.world.call("n1", "leases").result[0]
+
+
+@_scenario
 def lost_lease_stops_the_function_and_spares_the_retry(fleet: Fleet) -> None:
     fleet.work_s = 60
     for _ in range(2):
@@ -497,7 +525,7 @@ def run_by_hand_that_holds_up_the_schedule_is_reported(fleet: Fleet) -> None:
 def replicas_that_keep_disagreeing_name_both_schedules(fleet: Fleet) -> None:
     schedules = [f"{second}-59/10 * * * * *" for second in (5, 8)]
     for cron in schedules:
-        fleet.deploy(every=None, cron=cron)
+        fleet.deploy(every=None, cron=cron, seconds_first=True)
     fleet.run_to(17)
     assert "another replica" not in fleet.log  # This much may be a deployment.
     fleet.run_to(60)

@@ -43,27 +43,38 @@ def test_failed_attempt_is_retried_and_may_finish_after_a_signal(start: Start, k
     script = (
         "[ $DKV_RUN_ATTEMPT = 2 ] || exit 42; echo $DKV_RUN_DUE $DKV_LOCK_TOKEN; cat >/dev/null"
     )
-    cron = start(f"{CRON} --max-attempts 2 --shutdown-timeout 10m", script, stdin=subprocess.PIPE)
+    cron = start(f"{CRON} --max-attempts 2", script, stdin=subprocess.PIPE)
     assert "Asia/Tokyo" in wait_for_log(cron, "waiting for the next run")
     assert "exited with code 42" in wait_for_log(cron, "has failed")
     due, token = cron.read_line().split()
     assert due.endswith("-01-01T00:00:00+09:00")
     cron.process.send_signal(SIGTERM)
     wait_for_log(cron, "is closing")
-    assert "has succeeded" in cron.finish(Exit.OK, SIGINT)  # This closes the input of `cat`.
+    assert "has succeeded" in cron.finish(Exit.OK)  # This closes the input of `cat`.
     run = read_last_run(kv)
     assert (run["outcome"], run["attempt"], run["token"]) == ("succeeded", 2, int(token))
 
 
-def test_shutdown_holds_the_lock_until_the_last_process_is_gone(start: Start, kv: Client) -> None:
+@pytest.mark.parametrize(
+    ("option", "signums", "reason"),
+    [
+        ("--shutdown-timeout 0", [SIGTERM], "did not finish within --shutdown-timeout"),
+        ("", [SIGTERM, SIGINT], "has received a second signal"),
+    ],
+    ids=["timeout", "second signal"],
+)
+def test_shutdown_holds_the_lock_until_the_last_process_is_gone(
+    start: Start, kv: Client, option: str, signums: list[int], reason: str
+) -> None:
     child = "trap 'echo stopping; read a <&3; exit' TERM; echo started; while :; do sleep 1; done"
     script = f"exec 3<&0; trap 'exit 0' TERM; ({child}) & wait"
-    cron = start(f"{CRON} --shutdown-timeout 0 --grace 3m", script, stdin=subprocess.PIPE)
+    cron = start(f"{CRON} {option} --grace 3m", script, stdin=subprocess.PIPE)
     assert cron.read_line() == "started"
-    cron.process.send_signal(SIGTERM)
+    for signum in signums:
+        cron.process.send_signal(signum)
     assert cron.read_line() == "stopping"
     assert kv.election("job/.running").leader()
-    assert "did not finish within --shutdown-timeout" in cron.finish(Exit.OK)
+    assert reason in cron.finish(Exit.OK)
     assert read_last_run(kv)["outcome"] == "failed"
     assert [*kv.leases()] == []
 

@@ -14,6 +14,7 @@ import pytest
 
 from dkv import Client, DkvError, Misconfigured
 from dkv.testing import MemoryCluster
+from tests.support.client.falsy_error import FalsyError
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.frameworks.project import requires
 
@@ -152,13 +153,77 @@ def test_failure_to_send_is_retried_unless_the_setting_forbids_it(
     assert once.send_task.call_count == 1
 
 
+@pytest.mark.parametrize("error", [ConnectionError, FalsyError])
 def test_error_of_an_overridden_apply_async_is_a_failure(
-    start_beat: StartBeat, kv: Client, memory: MemoryCluster, monkeypatch: pytest.MonkeyPatch
+    start_beat: StartBeat,
+    kv: Client,
+    memory: MemoryCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    error: type[Exception],
 ) -> None:
     start_beat({"orders": DAY}, beat_dkv_max_attempts=1)
-    monkeypatch.setattr("dkv.celery.Scheduler.apply_async", Mock(side_effect=ConnectionError))
+    monkeypatch.setattr("dkv.celery.Scheduler.apply_async", Mock(side_effect=error))
     memory.advance(DAY)
     assert wait_for_record(kv, "shop/orders", "finished_at")["last_run"]["outcome"] == "failed"
+
+
+def test_falsy_error_of_a_task_stops_beat(start_beat: StartBeat) -> None:
+    beat = start_beat({"orders": DAY}, beat_max_loop_interval=0.001)
+    beat._tasks[-1]._error = FalsyError()
+    with pytest.raises(FalsyError):
+        beat.tick()
+
+
+@pytest.mark.parametrize(
+    ("broker", "options", "expected"),
+    [
+        ("amqp://", None, {"confirm_publish": True}),
+        ("amqp://", {"max_retries": 1}, {"max_retries": 1, "confirm_publish": True}),
+        ("amqp://", {"confirm_publish": False}, {"confirm_publish": False}),
+        ("redis://", None, {}),
+    ],
+)
+def test_publisher_confirms_are_the_default(broker: str, options: Any, expected: Any) -> None:
+    """The application has Django's namespace, and has already used its pool."""
+    from celery import Celery
+
+    from dkv.celery import Scheduler
+
+    settings = {"CELERY_BROKER_URL": f"{broker}127.0.0.1:1", "CELERY_BEAT_DKV_PREFIX": "shop/"}
+    if options:
+        settings["CELERY_BROKER_TRANSPORT_OPTIONS"] = options
+    with Celery(set_as_current=False) as app:
+        app.config_from_object(settings, namespace="CELERY")
+        assert app.producer_pool.connections.connection.transport_options == (options or {})
+        Scheduler(app)
+        assert app.producer_pool.connections.connection.transport_options == expected
+
+
+def test_rejection_by_the_broker_is_named(
+    start_beat: StartBeat, kv: Client, memory: MemoryCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    from amqp.exceptions import MessageNacked
+
+    start_beat({"orders": DAY}, beat_dkv_max_attempts=1).send_task.side_effect = MessageNacked
+    memory.advance(DAY)
+    assert wait_for_record(kv, "shop/orders", "failed")["last_run"]["error"] == "MessageNacked"
+    assert "the broker has rejected the task of 'orders'" in caplog.text
+
+
+def test_entry_that_returns_waits_for_its_next_run(
+    start_beat: StartBeat, kv: Client, memory: MemoryCluster
+) -> None:
+    schedules = {"orders": DAY, "purge": DAY}
+    first = start_beat(schedules)
+    before = [wait_for_record(kv, f"shop/{name}") for name in schedules][-1]
+    first.close()
+    start_beat({"orders": DAY}).close()
+    memory.advance(DAY)
+    beat = start_beat(schedules)
+    wait_for_record(kv, "shop/orders", "succeeded")
+    wait_until(lambda: wait_for_record(kv, "shop/purge") != before, "the entry has started")
+    beat.close()
+    assert [call.args[0] for call in beat.send_task.call_args_list] == ["orders"]
 
 
 def test_error_of_a_renamed_copy_is_a_failure_of_its_entry(

@@ -29,6 +29,11 @@ class _CronCommand(WrapperCommand):
     metavar="ZONE",
     help="Time zone of EXPRESSION, such as Europe/Berlin.",
 )
+@click.option(
+    "--seconds-first",
+    is_flag=True,
+    help="EXPRESSION has six fields, of which the first is the seconds.",
+)
 @ttl_option
 @grace_option
 @click.option(
@@ -57,10 +62,9 @@ class _CronCommand(WrapperCommand):
 @click.option(
     "--shutdown-timeout",
     type=DURATION,
-    default="5s",
-    show_default=True,
     metavar="DURATION",
-    help="How long COMMAND may continue after dkvctl is told to stop, before it receives SIGTERM.",
+    help="How long COMMAND may continue after dkvctl is told to stop, before it receives SIGTERM."
+    "  [default: no limit]",
 )
 @click.pass_obj
 def cron(
@@ -75,8 +79,8 @@ def cron(
 ) -> None:
     """Run COMMAND on a schedule, on one of the hosts that run this with the same NAME.
 
-    EXPRESSION has the five fields of cron, or six if it begins with the seconds, or is a name such
-    as @daily. The key NAME records its last run and its next due time; see `dkvctl schedule`.
+    EXPRESSION has the five fields of cron, or is a name such as @daily.
+    The key NAME records its last run and its next due time; see `dkvctl schedule`.
     A run that is due while all hosts or the cluster are down is made up. Of several missed runs,
     only the latest is. dkvctl outlasts outages, also at its start. It logs its runs on standard
     error, and whatever it waits for, such as a permission.
@@ -86,9 +90,9 @@ def cron(
     terminated if that is lost, as under `dkvctl lock`. An attempt has failed if COMMAND is
     terminated, or exits with a code other than 0.
 
-    On SIGTERM or SIGINT, dkvctl gives COMMAND --shutdown-timeout to finish, records the outcome,
-    and exits with code 0. It does not forward the signal. However, Ctrl-C also reaches COMMAND
-    directly, and so does the SIGTERM of systemd, unless the unit has KillMode=mixed.
+    On SIGTERM or SIGINT, dkvctl lets COMMAND finish, records the outcome, and exits with code 0.
+    A second signal terminates COMMAND. Ctrl-C in a terminal reaches COMMAND directly, and so does
+    the SIGTERM of systemd, unless the unit has KillMode=mixed.
 
     \b
     Example:

@@ -14,6 +14,8 @@ from dkv_cli.exit_codes import Exit
     ("arguments", "code", "message"),
     [
         ("'61 * * * *' -- true", Exit.USAGE, "is invalid"),
+        ("'* * * * * */30' -- true", Exit.USAGE, "`--seconds-first`"),
+        ("'0 2 * * *' --seconds-first -- true", Exit.USAGE, "does not have six fields"),
         ("'0 2 * * *' --timezone Mars -- true", Exit.USAGE, "time zone 'Mars' not found"),
         ("'0 2 * * *' --grace 5s -- true", Exit.USAGE, "a third of the TTL"),
         ("'0 2 * * *' -- ./missing", Exit.COMMAND_NOT_FOUND, "command not found"),

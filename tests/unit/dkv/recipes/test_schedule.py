@@ -14,7 +14,7 @@ at = datetime.fromisoformat
 
 
 def due_times(expression: str, after: str, count: int, zone: str) -> list[datetime]:
-    schedule = CronSchedule(expression, zone)
+    schedule = CronSchedule(expression, zone, seconds_first=len(expression.split()) == 6)
     times = [at(after).astimezone(UTC)]
     for _ in range(count):
         times.append(schedule.next_after(times[-1]))
@@ -60,7 +60,7 @@ def test_latest_run_is_exact_around_a_change(expression: str, zone: str, after: 
 
 @pytest.mark.parametrize(("cron", "every"), [("* * * * * *", None), (None, 1)])
 def test_a_year_of_missed_seconds_takes_few_steps(cron: str | None, every: int | None) -> None:
-    schedule = parse_schedule(cron, every, "UTC")
+    schedule = parse_schedule(cron, every, "UTC", seconds_first=bool(cron))
     # The mock fails after 100 calls, instead of counting to 31 million.
     steps = iter([schedule.next_after] * 100)
     with patch.object(schedule, "next_after", lambda time: next(steps)(time)):
@@ -74,7 +74,8 @@ def test_intervals_count_from_the_epoch() -> None:
 
 def test_equal_schedules_have_one_description() -> None:
     assert IntervalSchedule(60).description == IntervalSchedule(60.0).description == "every 60s"
-    assert CronSchedule(" 0 0  2 * * *", "Etc/UTC").description == "0 0 2 * * * (Etc/UTC)"
+    schedule = CronSchedule(" 0 0  2 * * *", "Etc/UTC", seconds_first=True)
+    assert schedule.description == "0 0 2 * * * (Etc/UTC)"
 
 
 @pytest.mark.parametrize(
@@ -89,7 +90,9 @@ def test_equal_schedules_have_one_description() -> None:
         ("daily", None, "UTC", "wrong number of fields.*MON-FRI"),
         ("0 0 30 2 *", None, "UTC", "bad day-of-month"),
         ("0 0 */31 2 MON#5", None, "UTC", "never matches"),
-        ("0 30 2 * * *", None, "Europe/Berlin", "use five fields"),
+        ("* * * * * */30", None, "UTC", "seconds come first.*`seconds_first=True`"),
+        ("² * * * *", None, "UTC", "is invalid"),
+        pytest.param("1" * 5_000 + " * * * *", None, "UTC", "5,008 characters", id="digits"),
         ("* * * * *", None, "Berlin", "such as 'Europe/Berlin'"),
         ("* * * * *", None, "Europe", "such as 'Europe/Berlin'"),
         ("* * * * *", None, "../passwd", "such as 'Europe/Berlin'"),
@@ -98,6 +101,19 @@ def test_equal_schedules_have_one_description() -> None:
 def test_invalid_schedule(cron: Any, every: Any, zone: str, advice: str) -> None:
     with pytest.raises(Invalid, match=advice):
         parse_schedule(cron, every, zone)
+
+
+@pytest.mark.parametrize(
+    ("cron", "every", "zone", "advice"),
+    [
+        ("0 30 2 * * *", None, "Europe/Berlin", "use five fields"),
+        ("*/30 * * * *", None, "UTC", "does not have six fields"),
+        (None, 30, "UTC", "only to `cron`"),
+    ],
+)
+def test_invalid_schedule_with_seconds(cron: Any, every: Any, zone: str, advice: str) -> None:
+    with pytest.raises(Invalid, match=advice):
+        parse_schedule(cron, every, zone, seconds_first=True)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,9 @@
 """Scheduled tasks on a `MemoryCluster`. The simulations in tests/simulation/recipes have faults."""
 
+import os
+import signal
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from queue import SimpleQueue
@@ -51,9 +54,7 @@ async def test_advance_makes_a_run_due(app: Application) -> None:
 
 @with_either_client
 async def test_function_can_close_its_task(app: Application) -> None:
-    task = await app.start(
-        "ScheduledTask", "app/job", lambda _run: task.close(), every=DAY, shutdown_timeout=600
-    )
+    task = await app.start("ScheduledTask", "app/job", lambda _run: task.close(), every=DAY)
     app.cluster.advance(DAY)
     await invoke(task.wait_closed)
     assert last_run(app.admin)["outcome"] == "succeeded"
@@ -63,6 +64,59 @@ async def test_function_can_close_its_task(app: Application) -> None:
 async def test_start_reports_a_missing_permission(app: Application) -> None:
     with pytest.raises(Denied):
         await app.start("ScheduledTask", "other/job", print, every=DAY)
+
+
+@with_either_client
+async def test_name_is_taken_only_while_its_task_is_running(app: Application) -> None:
+    app.admin.put("app/job", "not a record")
+    first = app.create("ScheduledTask", "app/job", print, every=DAY)
+    with pytest.raises(Invalid, match="damaged"):
+        await invoke(first.start)
+    app.admin.delete("app/job")
+
+    second = await app.start("ScheduledTask", b"app/job/", print, every=DAY)
+    with pytest.raises(Invalid, match="another scheduled task 'app/job' is running on this client"):
+        await invoke(first.start)
+    assert (first.running, second.running) == (False, True)
+    with ScheduledTask(app.admin, "app/job", print, every=DAY) as on_other_client:
+        assert on_other_client.running
+
+    await invoke(second.close)
+    assert (await invoke(first.start)).running
+
+
+@pytest.mark.posix("interrupts a wait with a signal")
+def test_interrupted_close_stops_the_function(
+    cluster: MemoryCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    def work(run: ScheduledRun) -> None:
+        started.set()
+        wait_until(lambda: "is closing" in caplog.text, "the task is being closed")
+        stops.append(run.stopping.is_set())
+        os.kill(os.getpid(), signal.SIGINT)
+        stops.append(run.stopping.wait(WAIT_TIMEOUT_S))
+        stops.append(bool(kv.txn([run.held])))
+
+    caplog.set_level("INFO", "dkv.recipes")
+    started = threading.Event()
+    stops: list[bool] = []
+    kv = cluster.client(timeout=WAIT_TIMEOUT_S)
+    task = ScheduledTask(kv, "app/job", work, every=DAY, ttl=600).start()
+    cluster.advance(DAY)
+    assert started.wait(WAIT_TIMEOUT_S)
+    with pytest.raises(KeyboardInterrupt):
+        task.close()
+    task.close()
+    assert stops == [False, True, True]
+
+
+def test_record_with_six_fields_is_resumed(cluster: MemoryCluster) -> None:
+    past = "2020-01-01T00:00:00Z"
+    kv = cluster.client(timeout=WAIT_TIMEOUT_S)
+    kv.put("app/job", f'{{"schedule":"5 0 2 * * * (UTC)","since":"{past}","next_due":"{past}"}}')
+    runs: SimpleQueue[ScheduledRun] = SimpleQueue()
+    with ScheduledTask(kv, "app/job", runs.put, cron="5 0 2 * * *", seconds_first=True):
+        assert f"{runs.get(timeout=WAIT_TIMEOUT_S).due:%T}" == "02:00:05"
 
 
 def test_client_of_the_application_follows_the_clock_and_can_fence(cluster: MemoryCluster) -> None:
