@@ -12,6 +12,8 @@ def item_summary_to_json(item: Item, keys_only: bool = False) -> JsonObject:
         "mod_revision": item.mod_revision,
         "create_revision": item.create_revision,
         "version": item.version,
+        # Without this, `dkvctl import` would make a leased key permanent.
+        "lease": format_lease_id(item.lease),
     }
     if not keys_only:
         fields["value"] = item.value
@@ -20,12 +22,7 @@ def item_summary_to_json(item: Item, keys_only: bool = False) -> JsonObject:
 
 def item_to_json(item: Item) -> JsonObject:
     """Return the fields that `dkvctl get` prints."""
-    metadata = {
-        "author": item.author,
-        "timestamp_ms": item.timestamp_ms,
-        "lease": format_lease_id(item.lease),
-    }
-    return item_summary_to_json(item) | metadata
+    return item_summary_to_json(item) | {"author": item.author, "timestamp_ms": item.timestamp_ms}
 
 
 def event_to_json(event: Event) -> JsonObject:

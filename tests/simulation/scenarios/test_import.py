@@ -19,8 +19,8 @@ from dkv._limits import (
 )
 from dkv.client import AsyncClient, Do
 from dkv_actors.core.kv.retention import StorageLimits
-from dkv_services.admin.import_export.export_format import KeyValue, SkippedItem
 from dkv_services.admin.import_export.importer import Importer
+from dkv_services.admin.import_export.source_items import KeyValue, SkippedItem
 from tests.support.client.memory_cluster import with_memory_cluster
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.progress.cluster import MBIT, Cluster, Conditions

@@ -5,11 +5,16 @@ from pathlib import Path
 import click
 
 from dkv._host.output_files import open_output
+from dkv._host.text import quote_key
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
-from dkv_cli.output import print_note
+from dkv_cli.output import print_note, print_warning
 from dkv_cli.parameter_types import BYTES, FILE
 from dkv_cli.progress import ProgressBar
-from dkv_services.admin.import_export.exporter import ExportResult, write_export
+from dkv_services.admin.import_export.exporter import (
+    ExportResult,
+    refuse_empty_replacement,
+    write_export,
+)
 from dkv_services.formatting.text import format_count
 
 
@@ -25,7 +30,9 @@ from dkv_services.formatting.text import format_count
     help="Export the keys as of revision N, which must not have been compacted.  [default: the "
     "current revision]",
 )
-@click.option("--force", is_flag=True, help="Overwrite PATH if it exists.")
+@click.option(
+    "--force", is_flag=True, help="Overwrite PATH if it exists, but not with an export of no keys."
+)
 @click.pass_obj
 def export_keys(
     global_options: GlobalOptions, path: Path, prefix: bytes, revision: int | None, force: bool
@@ -46,6 +53,9 @@ def export_keys(
         ProgressBar(is_enabled=str(path) != "-") as bar,
     ):
         result = write_export(client, file, prefix, revision, bar)
+        refuse_empty_replacement(path, result)
+    if prefix and not result.key_count and not result.leased_count:
+        print_warning(f"no keys start with {quote_key(prefix)}; check the prefix")
     print_export_summary(result)
 
 

@@ -1,18 +1,21 @@
-"""`dkvctl import`: put keys from a directory or JSON lines."""
+"""`dkvctl import`: put keys from a directory or a JSON file."""
 
 import asyncio
 from pathlib import Path
 
 import click
 
-from dkv._host.files import input_name
 from dkv._host.text import quote_key
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.ctl.raw_prefix import raw_prefix_option, refuse_bare_name
 from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
-from dkv_cli.output import print_result
+from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import BYTES, FILE_OR_DIRECTORY
 from dkv_cli.progress import ProgressBar
 from dkv_services.admin.import_export.importer import Importer
+from dkv_services.admin.import_export.json_entries import Base64Fields
+from dkv_services.admin.import_export.source import Source
+from dkv_services.admin.import_export.source_items import KeyMapping
 from dkv_services.formatting.text import format_count, join_sentences
 
 _MAX_LISTED_KEYS = 3  # An error message lists at most this many keys.
@@ -23,10 +26,18 @@ _MAX_LISTED_KEYS = 3  # An error message lists at most this many keys.
 @click.option(
     "--prefix",
     type=BYTES,
-    default=b"",
     metavar="PREFIX",
-    help="Prepend this prefix to every imported key.",
+    help="Prepend this prefix, such as config/, to every key. For an export, also choose "
+    "--replace-prefix or --nest.",
 )
+@click.option(
+    "--replace-prefix",
+    type=BYTES,
+    metavar="OLD",
+    help="Put PREFIX in the place of OLD. Keys outside OLD are reported and skipped.",
+)
+@click.option("--nest", is_flag=True, help="Put PREFIX in front of the whole keys of an export.")
+@raw_prefix_option
 @click.option(
     "--if-absent",
     is_flag=True,
@@ -40,6 +51,12 @@ _MAX_LISTED_KEYS = 3  # An error message lists at most this many keys.
     "contain secrets.",
 )
 @click.option(
+    "--base64",
+    type=click.Choice([fields.value for fields in Base64Fields]),
+    help="Which strings of a JSON file are in Base64. Needed only if the import cannot tell, and "
+    "says so.",
+)
+@click.option(
     "--dry-run",
     is_flag=True,
     help="Validate the input and report what would be skipped, without writing any keys.",
@@ -48,37 +65,60 @@ _MAX_LISTED_KEYS = 3  # An error message lists at most this many keys.
 def import_keys(
     global_options: GlobalOptions,
     path: Path,
-    prefix: bytes,
+    prefix: bytes | None,
+    replace_prefix: bytes | None,
+    nest: bool,
+    raw_prefix: bool,
     if_absent: bool,
     hidden: bool,
+    base64: str | None,
     dry_run: bool,
 ) -> None:
-    """Import keys from the directory or file PATH.
+    """Import keys from the directory or JSON file PATH, or from standard input if PATH is -.
 
     For a directory, each file's relative path becomes a key and its contents the value. Files and
     directories inside it whose names start with a dot, such as .git and .env, are left out unless
-    --hidden is set.
+    --hidden is set. Files that hold a private key are reported and skipped.
 
-    A file must contain JSON lines, as written by `dkvctl export` or `dkvctl list -o jsonl`. If PATH
-    is -, reads JSON lines from standard input.
+    A file has the output of `dkvctl export`, `dkvctl list -o json` or `-o jsonl`, `consul kv
+    export` or `etcdctl get -w json`. Or it has objects with a "key" and a "value", one on each line
+    or in an array. Keys that had a lease are left out.
 
     Existing keys are overwritten unless --if-absent is set.
 
     Oversized or unreadable items, and existing keys attached to a lease, are reported and skipped.
-    So are symlinks that point outside the directory, to a directory, or without --hidden to a
-    hidden path. A truncated export file is rejected before anything is written, but in a pipe,
-    truncation is detected only at the end. An import is safe to repeat.
+    So are symlinks that point outside the directory, form a loop, or without --hidden point to a
+    hidden path. A file is checked before anything is written, but the lines of a pipe are written
+    as they arrive. An import is safe to repeat.
     """
+    if base64 and path.is_dir():
+        raise click.UsageError("--base64 applies to a JSON file, not to a directory")
+    source = Source(
+        path,
+        _choose_mapping(prefix, replace_prefix, nest, raw_prefix),
+        include_hidden=hidden,
+        base64_fields=Base64Fields(base64) if base64 else None,
+    )
     with ProgressBar() as bar:
-        importer = Importer(
-            bar, prefix=prefix, dry_run=dry_run, if_absent=if_absent, include_hidden=hidden
-        )
+        importer = Importer(bar, dry_run=dry_run, if_absent=if_absent)
         try:
-            asyncio.run(importer.run(global_options.client_options(), path))
+            asyncio.run(importer.run(global_options.client_options(), source))
         except KeyboardInterrupt:
             raise CommandError(_describe_interrupt(importer, dry_run), Exit.INTERRUPTED) from None
     _print_summary(global_options.output_format, importer, dry_run)
-    _raise_if_incomplete(importer, input_name(path), dry_run)
+    _raise_if_incomplete(importer, dry_run)
+
+
+def _choose_mapping(
+    prefix: bytes | None, replaced: bytes | None, nest: bool, raw_prefix: bool
+) -> KeyMapping:
+    if replaced is not None and nest:
+        raise click.UsageError("--replace-prefix cannot be used with --nest")
+    if replaced is not None and prefix is None:
+        raise click.UsageError('--replace-prefix needs --prefix; use --prefix "" to remove OLD')
+    for name in (prefix, replaced):
+        refuse_bare_name(name or b"", raw_prefix)
+    return KeyMapping(prefix or b"", b"" if nest else replaced)
 
 
 def _describe_interrupt(importer: Importer, dry_run: bool) -> str:
@@ -91,6 +131,9 @@ def _describe_interrupt(importer: Importer, dry_run: bool) -> str:
 
 
 def _print_summary(output_format: str, importer: Importer, dry_run: bool) -> None:
+    if importer.leased_count:
+        leased_keys = format_count(importer.leased_count, "key")
+        print_note(f"left out {leased_keys} attached to a lease; a copy would never expire")
     record = {"put": importer.put_count, "skipped": importer.skipped_count}
     message = (
         f"{'would import' if dry_run else 'imported'} {format_count(importer.written_count, 'key')}"
@@ -102,7 +145,7 @@ def _print_summary(output_format: str, importer: Importer, dry_run: bool) -> Non
     print_result(output_format, record, message)
 
 
-def _raise_if_incomplete(importer: Importer, source_name: str, dry_run: bool) -> None:
+def _raise_if_incomplete(importer: Importer, dry_run: bool) -> None:
     if keys := importer.uncertain_keys:
         examples = ", ".join(map(quote_key, keys[:_MAX_LISTED_KEYS]))
         if len(keys) > _MAX_LISTED_KEYS:
@@ -120,8 +163,7 @@ def _raise_if_incomplete(importer: Importer, source_name: str, dry_run: bool) ->
             ),
             exit_code,
         )
-    if importer.source_problem:
-        message = f"{source_name}: {importer.source_problem}"
+    if message := importer.source_problem:
         if dry_run or not importer.put_count:
             raise CommandError(join_sentences(message, "No keys were imported"), Exit.USAGE)
         outcome = (

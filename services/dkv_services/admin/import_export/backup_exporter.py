@@ -64,7 +64,7 @@ class PrefixState:
 
     def write(self, file: IO[bytes]) -> ExportResult:
         """Write the keys, except leased ones, which an import would make permanent."""
-        writer = ExportWriter(file, self.revision)
+        writer = ExportWriter(file, self.revision, self._prefix)
         for key in sorted(self._values):
             writer.add(key, self._values[key])
         writer.finish()

@@ -1,11 +1,19 @@
 """Export keys and values at a single revision, in the format of `export_format`."""
 
+import json
+from pathlib import Path
 from typing import IO, NamedTuple
 
+from dkv._host.files import FileError, is_file, open_input
+from dkv._host.output_files import is_stream
+from dkv._host.text_input import read_lines
+from dkv._limits import KIB
 from dkv.client import Client
-from dkv_services.admin.import_export.export_format import ExportWriter
+from dkv_services.admin.import_export.export_format import ExportWriter, is_boundary
 from dkv_services.admin.import_export.progress import ProgressReporter
 from dkv_services.formatting.text import format_count
+
+_MAX_BOUNDARY_BYTES = 32 * KIB  # A header has a prefix, in which each byte may be an escape.
 
 
 class ExportResult(NamedTuple):
@@ -40,7 +48,7 @@ def write_export(
     total = client.count(prefix, revision=revision) if progress.is_shown else None
     # `full` requests all metadata of each key, including its lease.
     page = client.page(prefix, full=True, revision=revision)
-    writer = ExportWriter(file, page.store_revision)
+    writer = ExportWriter(file, page.store_revision, prefix)
     leased_count = 0
     while True:
         for item in page.items:
@@ -56,3 +64,22 @@ def write_export(
         page = client.page(prefix, full=True, revision=revision, token=page.token)
     writer.finish()
     return ExportResult(page.store_revision, writer.key_count, leased_count)
+
+
+def refuse_empty_replacement(path: Path, result: ExportResult) -> None:
+    """Raise `FileError` if an export of no keys is about to replace a file that may have some."""
+    if not result.key_count and not is_stream(path) and is_file(path) and _may_have_keys(path):
+        raise FileError(
+            f"found no keys to export as of revision {result.revision}, so {path} is unchanged; "
+            "check the prefix, or delete the file if you want an empty export"
+        )
+
+
+def _may_have_keys(path: Path) -> bool:
+    """Return False only for an empty file, and for an export of no keys."""
+    try:
+        with open_input(path) as file:
+            lines = filter(None, read_lines(file, str(path), _MAX_BOUNDARY_BYTES))
+            return not all(is_boundary(json.loads(line)) for line in lines)
+    except (FileError, ValueError, RecursionError):
+        return True

@@ -1,4 +1,4 @@
-"""Import keys from a directory or a file of JSON lines.
+"""Write the keys of a `Source` to a cluster.
 
 Inputs that cannot be imported are reported and skipped. A key with a lease is never overwritten.
 An import is not atomic, but it is safe to repeat.
@@ -8,31 +8,25 @@ written. Only if that fails does a read-only transaction find out which of them 
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterable, Iterable, Iterator
-from pathlib import Path
 from typing import Any
 
 from dkv._errors import Code
-from dkv._host.files import open_input
+from dkv._host.files import FileError
 from dkv._limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH, MIB
 from dkv.client import AsyncClient, Do, If, Invalid, RequestError, Uncertain
-from dkv_services.admin.import_export.directory_source import (
-    DirectoryWalk,
-    HiddenEntries,
-    read_directory,
-)
-from dkv_services.admin.import_export.export_format import (
-    ExportProblem,
-    KeyValue,
-    SizeLimits,
-    SkippedItem,
-    read_lines,
-)
 from dkv_services.admin.import_export.progress import ProgressReporter
 from dkv_services.admin.import_export.read_ahead import ReadAhead
+from dkv_services.admin.import_export.source import Source
+from dkv_services.admin.import_export.source_items import (
+    KeyValue,
+    LeasedKey,
+    SizeLimits,
+    SkippedItem,
+    SourceItem,
+)
 from dkv_services.formatting.text import escape, format_count
-
-Input = KeyValue | SkippedItem | HiddenEntries | ExportProblem
 
 # No member's value limit is lower, so a value that a member may reject is a batch of its own.
 _MAX_BATCH_BYTES = MAX_MESSAGE_BYTES
@@ -47,53 +41,44 @@ _LEASED_REASON = (
 )
 _EXISTS_REASON = "key already exists with a different value, and --if-absent is set"
 _CHANGED_REASON = "key was changed or deleted during the import; run the import again"
-_NO_FILES_REASON = "the directory contains no files"
-_ONLY_HIDDEN_REASON = "the directory contains no visible files, and hidden ones need --hidden"
+_MAX_LISTED_PER_GROUP = 3
 
 
 class Importer:
     """Runs one import. The attributes hold its result, even after an interruption.
 
     Args:
-        progress: Receives progress updates, a note for each skipped input, and one for all hidden
-            entries that are left out.
-        prefix: Prepended to every key.
+        progress: Receives progress updates, and notes about the inputs that are not imported.
         dry_run: Count and check the keys without writing them.
         if_absent: Keep the values of existing keys.
-        include_hidden: Also import the entries of a directory whose names start with a dot.
 
     Attributes:
         put_count: The number of keys that were imported, or would be in a dry run.
         unchanged_count: How many of those `if_absent` found to have the same value already.
         skipped_count: The number of inputs that were skipped.
         conflict_count: How many of those `if_absent` skipped because the value differs.
+        leased_count: The number of keys that were left out because their source has a lease.
         uncertain_keys: The keys whose writes have an unknown outcome, or were interrupted.
         error: The request error that stopped the import, if any.
         source_problem: Why the source is empty or could not be read to its end, or "".
     """
 
     def __init__(
-        self,
-        progress: ProgressReporter,
-        *,
-        prefix: bytes = b"",
-        dry_run: bool = False,
-        if_absent: bool = False,
-        include_hidden: bool = False,
+        self, progress: ProgressReporter, *, dry_run: bool = False, if_absent: bool = False
     ) -> None:
         self.put_count = 0
         self.unchanged_count = 0
         self.skipped_count = 0
         self.conflict_count = 0
+        self.leased_count = 0
         self.uncertain_keys: list[bytes] = []
         self.error: RequestError | None = None
         self.source_problem = ""
         self._progress = progress
-        self._prefix = prefix
         self._dry_run = dry_run
         self._if_absent = if_absent
-        self._include_hidden = include_hidden
-        self._total_keys: int | None = None
+        self._source: Source | None = None
+        self._skipped_by_group: Counter[str] = Counter()
         self._keys_in_flight: set[bytes] = set()
         self._bytes_in_flight = 0
         self._batch_finished = asyncio.Event()
@@ -104,26 +89,28 @@ class Importer:
         """The number of keys that were written, or would be in a dry run."""
         return self.put_count - self.unchanged_count
 
-    async def run(self, client_options: dict[str, Any], source: Path) -> None:
+    async def run(self, client_options: dict[str, Any], source: Source) -> None:
         """Import all keys from a source. Failed writes are recorded in the attributes.
 
         Args:
             client_options: Keyword arguments for `AsyncClient`.
-            source: A directory, a file of JSON lines, or `-` for standard input.
+            source: The keys to write.
 
         Raises:
-            DkvError: The source cannot be opened, or the cluster's limits cannot be fetched.
+            DkvError: The cluster's limits cannot be fetched.
         """
+        self._source = source
         self._progress.show("connecting", 0, None)
         async with AsyncClient(**client_options) as client:
             cluster_limits = (await client.members()).limits
             limits = SizeLimits(cluster_limits["key_bytes_max"], cluster_limits["value_bytes_max"])
             self._progress.show("reading the input", 0, None)
-            read = self._read_directory if source.is_dir() else self._read_file
-            with ReadAhead(read(source, limits), _size_of, _MAX_BYTES_IN_FLIGHT) as chunks:
+            with ReadAhead(source.read(limits), _size_of, _MAX_BYTES_IN_FLIGHT) as chunks:
                 await self.put_all(client, chunks)
 
-    async def put_all(self, client: AsyncClient, chunks: AsyncIterable[Iterable[Input]]) -> None:
+    async def put_all(
+        self, client: AsyncClient, chunks: AsyncIterable[Iterable[SourceItem]]
+    ) -> None:
         """Write batches concurrently, but keep the writes of any one key in order.
 
         An error that would affect later keys too, such as a missing leader, stops the import.
@@ -133,7 +120,7 @@ class Importer:
             chunks: The inputs. Those of one chunk are sent without waiting for the next.
 
         Raises:
-            DkvError: `chunks` has raised it.
+            DkvError: `chunks` has raised it. A `FileError` is recorded in `source_problem` instead.
         """
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -141,66 +128,53 @@ class Importer:
                 self._dispatcher = tasks.create_task(self._dispatch(client, chunks, tasks))
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
-
-    # -- reading, in the thread of `ReadAhead` ---------------------------------------------------
-    def _read_directory(self, path: Path, limits: SizeLimits) -> Iterator[Input]:
-        walk = DirectoryWalk(path, include_hidden=self._include_hidden)
-        path_count = sum(1 for _path in walk)
-        self._total_keys = path_count + len(walk.listing_errors)
-        if walk.hidden.total:
-            yield walk.hidden
-        yield from read_directory(path, self._prefix, limits, include_hidden=self._include_hidden)
-        if not self._total_keys:
-            yield ExportProblem(_ONLY_HIDDEN_REASON if walk.hidden.total else _NO_FILES_REASON)
-
-    def _read_file(self, path: Path, limits: SizeLimits) -> Iterator[Input]:
-        with open_input(path) as file:
-            if file.seekable():
-                # Verify the whole file first, so that a truncated export writes nothing.
-                start = file.tell()
-                self._total_keys = 0
-                for item in read_lines(file, b"", limits):
-                    if isinstance(item, ExportProblem):
-                        yield item
-                        return
-                    self._total_keys += 1
-                file.seek(start)
-            try:
-                yield from read_lines(file, self._prefix, limits)
-            except OSError as error:
-                # Keys may have been written by now, so the import must end with its summary.
-                yield ExportProblem(f"cannot read the input: {error.strerror}")
+        finally:
+            for group, count in self._skipped_by_group.items():
+                if count > _MAX_LISTED_PER_GROUP:
+                    self._progress.note(f"skipped {count - _MAX_LISTED_PER_GROUP:,} more: {group}")
 
     # -- batching --------------------------------------------------------------------------------
     async def _dispatch(
-        self, client: AsyncClient, chunks: AsyncIterable[Iterable[Input]], tasks: asyncio.TaskGroup
+        self,
+        client: AsyncClient,
+        chunks: AsyncIterable[Iterable[SourceItem]],
+        tasks: asyncio.TaskGroup,
     ) -> None:
-        async for chunk in chunks:
-            for batch in _split_into_batches(await self._take_keys(chunk)):
-                keys = {item.key for item in batch}
-                size = sum(map(_size_of, batch))
-                while self._keys_in_flight and not self._has_room_for(keys, size):
-                    self._batch_finished.clear()
-                    await self._batch_finished.wait()
-                self._keys_in_flight |= keys
-                self._bytes_in_flight += size
-                tasks.create_task(self._run_batch(client, batch, keys, size))
+        try:
+            async for chunk in chunks:
+                for batch in _split_into_batches(await self._take_keys(chunk)):
+                    await self._start_batch(client, batch, tasks)
+        except FileError as error:
+            # The batches in flight must finish, so that the summary says what has been written.
+            self.source_problem = str(error)
 
-    async def _take_keys(self, chunk: Iterable[Input]) -> list[KeyValue]:
+    async def _start_batch(
+        self, client: AsyncClient, batch: list[KeyValue], tasks: asyncio.TaskGroup
+    ) -> None:
+        keys = {item.key for item in batch}
+        size = sum(map(_size_of, batch))
+        while self._keys_in_flight and not self._has_room_for(keys, size):
+            self._batch_finished.clear()
+            await self._batch_finished.wait()
+        self._keys_in_flight |= keys
+        self._bytes_in_flight += size
+        tasks.create_task(self._run_batch(client, batch, keys, size))
+
+    async def _take_keys(self, chunk: Iterable[SourceItem]) -> list[KeyValue]:
         """Return the keys to import, and record the other inputs."""
         items = []
         for item in chunk:
             if isinstance(item, KeyValue):
                 items.append(item)
             elif isinstance(item, SkippedItem):
-                self._skip(item.name, item.reason)
+                self._skip(item.name, item.reason, item.group)
                 # Printing is slower than reading, so a run of skipped inputs never waits for the
                 # source. It would hold up the batches in flight, and Ctrl-C.
                 await asyncio.sleep(0)
-            elif isinstance(item, HiddenEntries):
-                self._progress.note(_describe_hidden(item))
+            elif isinstance(item, LeasedKey):
+                self.leased_count += 1
             else:
-                self.source_problem = item.reason
+                self._progress.note(item.text)
         return items
 
     def _has_room_for(self, keys: set[bytes], size: int) -> bool:
@@ -216,7 +190,8 @@ class Importer:
         self._batch_finished.set()
         action = "checking" if self._dry_run else "importing"
         label = f"{action}: {format_count(self.put_count, 'key')}"
-        self._progress.show(label, self.put_count + self.skipped_count, self._total_keys)
+        done = self.put_count + self.skipped_count + self.leased_count
+        self._progress.show(label, done, self._source.total if self._source else None)
 
     # -- writing ---------------------------------------------------------------------------------
     async def _import(self, client: AsyncClient, batch: list[KeyValue]) -> None:
@@ -294,9 +269,12 @@ class Importer:
             self.error = self.error or error
             self._dispatcher.cancel()
 
-    def _skip(self, name: str, reason: str) -> None:
+    def _skip(self, name: str, reason: str, group: str = "") -> None:
         self.skipped_count += 1
-        self._progress.note(f"skipped {name}: {reason}")
+        if group:
+            self._skipped_by_group[group] += 1
+        if self._skipped_by_group[group] <= _MAX_LISTED_PER_GROUP:
+            self._progress.note(f"skipped {name}: {reason}")
 
 
 async def _are_all_stored(client: AsyncClient, batch: list[KeyValue]) -> bool:
@@ -307,21 +285,13 @@ async def _are_all_stored(client: AsyncClient, batch: list[KeyValue]) -> bool:
     return all(outcome.results)
 
 
-def _describe_hidden(hidden: HiddenEntries) -> str:
-    count = format_count(hidden.total, "hidden entry", "hidden entries")
-    names = ", ".join(hidden.first_names)
-    if hidden.total > len(hidden.first_names):
-        names += ", ..."
-    return f"left out {count} ({names}); hidden entries may hold secrets, and need --hidden"
-
-
 def _may_be_due_to_one_key(error: RequestError) -> bool:
     """Return whether a batch had no effect, for a reason that need not apply to all its keys."""
     is_forbidden = error.code in (Code.DENIED, Code.QUOTA_EXCEEDED) and error.applied == "no"
     return is_forbidden or isinstance(error, Invalid)
 
 
-def _size_of(item: Input) -> int:
+def _size_of(item: SourceItem) -> int:
     """Return how much an input counts towards the limits. A key is also in its condition."""
     if isinstance(item, KeyValue):
         return _OVERHEAD_BYTES + 2 * len(item.key) + len(item.value)

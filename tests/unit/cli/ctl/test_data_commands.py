@@ -22,8 +22,8 @@ from dkv.testing import MemoryCluster
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from dkv_cli.progress import ProgressBar
-from dkv_services.admin.import_export.export_format import KeyValue
 from dkv_services.admin.import_export.importer import Importer
+from dkv_services.admin.import_export.source_items import KeyValue
 from dkv_services.formatting.text import escape
 from tests.support.backup.sample_backup import BACKUP
 
@@ -195,7 +195,7 @@ def test_import_reports_its_progress_after_a_read_error(ctl: Ctl, tmp_path: Path
     assert "does not exist" in ctl.run(f"import {file}", Exit.USAGE).stderr
     file.touch()
     with patch(
-        "dkv_services.admin.import_export.importer.read_lines", side_effect=[[], fail_midway()]
+        "dkv_services.admin.import_export.source.read_json", side_effect=[[], fail_midway()]
     ):
         error = ctl.run(f"import {file}", Exit.FAILED).stderr
     assert "Input/output error. Imported 1 key before" in error

@@ -1,31 +1,20 @@
-"""Importing keys: reading directories and JSON lines, and reading ahead of the writes.
+"""Importing keys: reading directories, and reading ahead of the writes.
 
 The writes are tested in `tests/simulation/scenarios/test_import.py`.
 """
 
 import asyncio
-import io
-import json
 import os
 import threading
-import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from dkv._limits import MIB
 from dkv_services.admin.import_export.directory_source import read_directory
-from dkv_services.admin.import_export.export_format import (
-    ExportProblem,
-    ExportWriter,
-    KeyValue,
-    SizeLimits,
-    SkippedItem,
-    read_lines,
-)
 from dkv_services.admin.import_export.read_ahead import ReadAhead
+from dkv_services.admin.import_export.source_items import KeyMapping, SizeLimits, SourceError
 from tests.support.host.platforms import linux_only
 from tests.support.waiting import WAIT_TIMEOUT_S, async_wait_until, wait_until
 
@@ -34,7 +23,8 @@ LIMITS = SizeLimits(key_bytes=20, value_bytes=10)
 
 def _walk(directory: Path, prefix: bytes = b"", **options: bool) -> dict[Any, Any]:
     """Map each imported key (bytes) to its value, and each skipped name (str) to the reason."""
-    return dict(read_directory(directory, prefix, LIMITS, **options))
+    items = read_directory(directory, KeyMapping(prefix), LIMITS, **options)
+    return dict(item[:2] for item in items)
 
 
 def _create_files(directory: Path, *names: str) -> None:
@@ -76,9 +66,9 @@ def test_symlinks_to_hidden_files_are_skipped(tmp_path: Path) -> None:
     }
     for name, target in (hidden | {"git": ".git", "plain": directory / "a/file"}).items():
         (directory / name).symlink_to(target)
-    expected = {b"a/file": b"v", b"plain": b"v", "git": "symlink points to a directory"}
+    expected = {b"a/file": b"v", b"plain": b"v"}
     reason = "symlink points to a hidden path, which only --hidden imports"
-    assert _walk(directory) == expected | dict.fromkeys(hidden, reason)
+    assert _walk(directory) == expected | dict.fromkeys([*hidden, "git"], reason)
     everything = _walk(directory, include_hidden=True)
     assert [everything[name.encode()] for name in hidden] == len(hidden) * [b"v"]
 
@@ -89,8 +79,44 @@ def test_mounted_config_map_gives_each_key_once(tmp_path: Path) -> None:
     (tmp_path / "..data").symlink_to("..2027_01_04")
     for name in ("port", "db"):
         (tmp_path / name).symlink_to(f"..data/{name}")
-    assert _walk(tmp_path) == {b"port": b"v", "db": "symlink points to a directory"}
-    assert _walk(tmp_path / "..data") == {b"port": b"v", b"db/host": b"v"}
+    assert _walk(tmp_path) == _walk(tmp_path / "..data") == {b"port": b"v", b"db/host": b"v"}
+
+
+@pytest.mark.posix("needs symbolic links")
+def test_linked_directory_is_read_under_the_same_rules(tmp_path: Path) -> None:
+    _create_files(tmp_path, "secret", "in/all/port", "in/all/.env", "in/base/host", "in/qa/own")
+    links = {"qa/all": "../all", "all/base": "../base", "all/out": "../../secret", "all/e": ".env"}
+    for name, target in links.items():
+        (tmp_path / "in" / name).symlink_to(target)
+    results = {key: value for key, value in _walk(tmp_path / "in").items() if key[:2] != b"al"}
+    keys = {key for key in results if isinstance(key, bytes)}
+    assert keys == {b"base/host", b"qa/own", b"qa/all/port", b"qa/all/base/host"}
+    assert "outside" in results["qa/all/out"]
+    assert "hidden" in results["qa/all/e"]
+
+
+@pytest.mark.posix("needs symbolic links")
+def test_loops_of_linked_directories_are_skipped(tmp_path: Path) -> None:
+    _create_files(tmp_path, "a/x", "b/c/y")
+    for name, target in {"a/c": "../b/c", "b/c/a": "../../a", "b/c/up": ".."}.items():
+        (tmp_path / name).symlink_to(target)
+    loops = ["a/c/a", "a/c/up", "b/c/a/c", "b/c/up"]
+    expected = dict.fromkeys([b"a/x", b"a/c/y", b"b/c/y", b"b/c/a/x"], b"v")
+    reason = "symlink points to a directory that contains it"
+    assert _walk(tmp_path) == expected | dict.fromkeys(loops, reason)
+
+
+@pytest.mark.posix("needs symbolic links")
+def test_links_that_double_the_paths_at_each_level_are_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dkv_services.admin.import_export.directory_source._MAX_PATHS_PER_LINK", 9)
+    for level in range(30):
+        (tmp_path / str(level)).mkdir()
+        for name in "ab":
+            (tmp_path / str(level) / name).symlink_to(f"../{level + 1}")
+    with pytest.raises(SourceError, match="symlink 28/a is reached in more than 9 ways"):
+        _walk(tmp_path)
 
 
 @linux_only("file names that are not UTF-8")
@@ -158,96 +184,6 @@ def test_oversized_files_are_skipped(tmp_path: Path) -> None:
 def test_hostile_file_name_is_printed_escaped(tmp_path: Path) -> None:
     (tmp_path / "\x1b[2J").write_bytes(b"v" * 11)
     assert list(_walk(tmp_path)) == ["\\x1b[2J"]
-
-
-# JSON lines
-
-
-def _parse_lines(
-    *lines: bytes, prefix: bytes = b""
-) -> list[KeyValue | SkippedItem | ExportProblem]:
-    return list(read_lines(io.BytesIO(b"\n".join(lines)), prefix, LIMITS))
-
-
-def test_lines_have_the_format_that_list_prints() -> None:
-    text = b'{"key": "a", "revision": 7, "value": "x"}'
-    assert _parse_lines(text, b"", b'{"key": {"base64": "/w=="}, "value": ""}', prefix=b"p/") == [
-        KeyValue(b"p/a", b"x"),
-        KeyValue(b"p/\xff", b""),
-    ]
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        b"nonsense",
-        b"[1]",
-        b'{"key": "a"}',
-        b'{"key": 1, "value": "x"}',
-        b'{"key": "a", "value": null}',
-        b'{"key": "", "value": "x"}',
-        b'{"key": "a", "value": {"base64": "?"}}',
-        b'{"key": "' + b"k" * 21 + b'", "value": "x"}',
-        b'{"key": "a", "value": "' + b"v" * 11 + b'"}',
-        b"[" * 500,
-        b"\xff",
-        b'{"key": "a", "value": "' + b"v" * 5_000 + b'"}',
-    ],
-)
-def test_invalid_line_is_skipped(line: bytes) -> None:
-    bad, good = _parse_lines(line, b'{"key": "a", "value": "x"}')
-    assert isinstance(bad, SkippedItem)
-    assert bad.name == "line 1"
-    assert good == KeyValue(b"a", b"x")
-
-
-def test_output_of_list_can_be_imported() -> None:
-    line = json.dumps({"key": "a", "value": {"base64": "AP8="}, "version": 1}).encode()
-    assert _parse_lines(line) == [KeyValue(b"a", b"\0\xff")]
-
-
-CONSUL_LINE = b'{"key": "a", "flags": 0, "value": "eA=="}'
-
-
-def test_line_from_consul_is_skipped_with_advice() -> None:
-    skipped, good = _parse_lines(CONSUL_LINE, b'{"key": "b", "value": "y"}')
-    assert isinstance(skipped, SkippedItem)
-    assert "Consul" in skipped.reason
-    assert "jq -c '.[] | {key, value: {base64: .value}}'" in skipped.reason
-    assert good == KeyValue(b"b", b"y")
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        b'{"key": "a", "flags": 0, "value": "x", "owner": "ada"}',
-        b'{"key": "a", "flags": 0, "value": {"base64": "eA=="}}',
-    ],
-)
-def test_line_that_only_resembles_consul_is_imported(line: bytes) -> None:
-    assert _parse_lines(line) == [KeyValue(b"a", b"x")]
-
-
-def test_export_may_have_the_same_fields_as_consul() -> None:
-    assert _parse_lines(b'{"dkv_export": 1}', CONSUL_LINE)[0] == KeyValue(b"a", b"eA==")
-
-
-def test_overlong_line_is_hashed_without_being_kept_in_memory() -> None:
-    file = io.BytesIO()
-    writer = ExportWriter(file, revision=1)
-    writer.add(b"long", b"v" * MIB)
-    writer.add(b"a", b"x")
-    writer.finish()
-    file.seek(0)
-    tracemalloc.start()
-    try:
-        long, short = read_lines(file, b"", LIMITS)
-        _current_bytes, peak_bytes = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert isinstance(long, SkippedItem)
-    assert short == KeyValue(b"a", b"x")
-    assert peak_bytes < MIB // 4
 
 
 # Reading ahead

@@ -1,0 +1,301 @@
+"""Read keys and values from JSON: one value on each line, or a document of many lines.
+
+A value is the object of one key (see `json_entries`), an array of those, or a listing that has such
+an array, as `dkvctl list -o json` and `etcdctl get -w json` print. Lines are read as they arrive.
+A document is read whole.
+"""
+
+import json
+import os
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import IO, Any
+
+from dkv._host.text import printable, quote_key
+from dkv._host.text_input import decode_text, read_lines
+from dkv._limits import MIB
+from dkv._prefixes import is_bare
+from dkv_services.admin.import_export.export_format import ExportChecker, is_boundary
+from dkv_services.admin.import_export.json_entries import (
+    BASE64_FIELDS_BY_ORIGIN,
+    Base64Fields,
+    Origin,
+    decode_field,
+    find_origin,
+    has_encoded_key_and_value,
+    is_leased,
+    looks_encoded,
+    may_have_encoded_values,
+)
+from dkv_services.admin.import_export.source_items import (
+    KeyMapping,
+    LeasedKey,
+    Remark,
+    SizeLimits,
+    SkippedItem,
+    SourceError,
+    SourceItem,
+)
+from dkv_services.formatting.json_values import JsonObject, bytes_from_json, dump_json
+
+# The limit of a line, and of a document. The largest value fits, even if each byte is an escape.
+MAX_JSON_BYTES = 100 * MIB
+_MAX_KEYS_WITHOUT_VALUE = 100_000
+_NOT_JSON = object()
+_NOT_WHITE_SPACE = re.compile(r"\S")
+_KEYS_ONLY_MESSAGE = (
+    "etcdctl's output has no values, as with --keys-only; run it without that option. If the "
+    'values really are empty, add "value": "" to the first key'
+)
+
+
+def read_json(
+    file: IO[bytes],
+    name: str,
+    mapping: KeyMapping,
+    limits: SizeLimits,
+    base64_fields: Base64Fields | None = None,
+) -> Iterator[SourceItem]:
+    """Lazily read the keys of a JSON file.
+
+    Args:
+        file: The input stream.
+        name: How messages refer to it.
+        mapping: Turns its keys into the keys to store.
+        limits: Larger keys and values are skipped.
+        base64_fields: Which strings are Base64, outside an export. By default, each object tells.
+
+    Raises:
+        SourceError: The input is empty, incomplete, ambiguous or too large.
+        FileError: It is not UTF-8, or a line is too long.
+    """
+    reader = _Reader(mapping, limits, base64_fields)
+    for position, line, value in _parse(file, name):
+        yield from reader.read(position, line, value)
+    reader.finish()
+
+
+# -- from text to JSON values --------------------------------------------------------------------
+def _parse(file: IO[bytes], name: str) -> Iterator[tuple[str, str | None, Any]]:
+    """Yield each value's position for messages, its text if that is one line, and the value."""
+    has_values = False
+    for number, line in enumerate(read_lines(file, name, MAX_JSON_BYTES), 1):
+        try:
+            value = json.loads(line)
+            has_values = True
+        except (ValueError, RecursionError) as error:
+            if not line.strip():
+                continue
+            if not has_values and _begins_document(line.strip(), error):
+                yield from _parse_document(_read_document(file, name, line, number), number)
+                return
+            value = _NOT_JSON
+        yield f"line {number}", line, value
+
+
+def _begins_document(line: str, error: Exception) -> bool:
+    is_unfinished = isinstance(error, json.JSONDecodeError) and not error.doc[error.pos :].strip()
+    return line.startswith("[") or (line.startswith("{") and is_unfinished)
+
+
+def _read_document(file: IO[bytes], name: str, first_line: str, number: int) -> str:
+    remaining_bytes = MAX_JSON_BYTES - len(first_line.encode()) - 1
+    rest = file.read(remaining_bytes + 1)
+    if len(rest) > remaining_bytes:
+        raise SourceError(
+            f"a JSON document may have at most {MAX_JSON_BYTES // MIB} MiB; split it, or use JSON "
+            "lines, with one key on each line"
+        )
+    return f"{first_line}\n{decode_text(rest, name, first_line=number + 1)}"
+
+
+def _parse_document(text: str, first_line: int) -> list[tuple[str, None, Any]]:
+    """Parse a value, or several in a row, as `jq` prints them."""
+    decoder = json.JSONDecoder()
+    values: list[tuple[str, None, Any]] = []
+    end = 0
+    while start := _NOT_WHITE_SPACE.search(text, end):
+        try:
+            value, end = decoder.raw_decode(text, start.start())
+        except json.JSONDecodeError as error:
+            position = f"line {first_line + error.lineno - 1}, column {error.colno}"
+            raise SourceError(f"invalid or truncated JSON at {position}: {error.msg}") from None
+        except (ValueError, RecursionError):
+            raise SourceError("the JSON is nested too deeply, or has a huge number") from None
+        values.append((f"object {len(values) + 1}", None, value))
+    return values
+
+
+# -- from JSON values to keys --------------------------------------------------------------------
+class _Reader:
+    """Turns the values of one file into items, and keeps what earlier ones have shown."""
+
+    def __init__(
+        self, mapping: KeyMapping, limits: SizeLimits, base64_fields: Base64Fields | None
+    ) -> None:
+        self._mapping = mapping
+        self._limits = limits
+        self._base64_fields = base64_fields
+        self._export = ExportChecker()
+        self._is_empty = True
+        self._has_text_keys = False
+        self._has_dropped_flags = False
+        self._newest_event: JsonObject = {}
+        # etcdctl omits an empty value, so these wait until a value shows that it printed any.
+        self._without_value: list[SourceItem] = []
+        self._has_etcd_values = False
+
+    def read(self, name: str, line: str | None, value: Any) -> list[SourceItem]:
+        """Return the items of a value. A list is checked whole before any of it is imported."""
+        self._is_empty = False
+        if isinstance(value, list):
+            return self._read_array(name, value, None)
+        if isinstance(value, dict) and "key" not in value:
+            if "kvs" in value or isinstance(value.get("header"), dict):
+                return self._read_listing(name, value.get("kvs"), value.get("more"), Origin.ETCD)
+            if "items" in value:
+                return self._read_listing(name, value["items"], value.get("token"), None)
+        return self._read_object(name, line, value, None)
+
+    def finish(self) -> None:
+        """Raise `SourceError` if the input must not end here."""
+        self._export.finish()
+        if self._without_value:
+            raise SourceError(_KEYS_ONLY_MESSAGE)
+        if self._is_empty:
+            raise SourceError("the input is empty")
+
+    def _read_listing(
+        self, name: str, objects: Any, has_more: Any, origin: Origin | None
+    ) -> list[SourceItem]:
+        if has_more:
+            raise SourceError("the listing is incomplete; create it again without --limit")
+        return self._read_array(name, objects if isinstance(objects, list) else [], origin)
+
+    def _read_array(self, name: str, objects: list[Any], origin: Origin | None) -> list[SourceItem]:
+        if not objects:
+            raise SourceError(f"the list of keys is empty ({name}); check the prefix that you read")
+        if not (origin or self._base64_fields or any(map(is_boundary, objects))):
+            unknown = [each for each in objects if isinstance(each, dict) and not find_origin(each)]
+            if may_have_encoded_values(unknown):
+                raise _ambiguity("the array", any(map(has_encoded_key_and_value, unknown)))
+        return [
+            item
+            for number, fields in enumerate(objects, 1)
+            for item in self._read_object(f"entry {number} of {name}", None, fields, origin)
+        ]
+
+    def _read_object(
+        self, name: str, line: str | None, fields: Any, origin: Origin | None
+    ) -> list[SourceItem]:
+        if is_boundary(fields):
+            self._export.add_boundary(fields)
+            return []
+        if self._export.header is not None:
+            self._export.add_line(line or dump_json(fields))
+        if fields is _NOT_JSON:
+            return [_skip(name, "not valid JSON")]
+        if not isinstance(fields, dict) or "key" not in fields:
+            return [_skip(name, 'expected a JSON object with "key" and "value" fields')]
+        if self._export.header is not None:
+            if self._mapping.prefix and self._mapping.replaced is None:
+                raise _missing_choice(self._export.header, fields["key"], self._mapping.prefix)
+            return [self._decode(name, fields, Origin.DKV, Base64Fields.NONE)]
+        if "event" in fields and self._is_superseded(fields):
+            return [_skip(name, "an older version of the key before it")]
+        origin = origin or find_origin(fields) or self._assume_dkv(name, fields)
+        base64_fields = self._base64_fields or BASE64_FIELDS_BY_ORIGIN[origin]
+        item = self._decode(name, fields, origin, base64_fields)
+        if origin is Origin.ETCD and not self._has_etcd_values:
+            return self._await_value(item, "value" in fields)
+        if origin is Origin.CONSUL and fields["flags"] and not self._has_dropped_flags:
+            self._has_dropped_flags = True
+            return [Remark(f"dkv does not store Consul's flags, such as those of {name}"), item]
+        return [item]
+
+    def _is_superseded(self, event: JsonObject) -> bool:
+        """Return whether an event is older than one before it, as in `dkvctl history`."""
+        revision = event.get("mod_revision")
+        if not isinstance(revision, int):
+            return False
+        newest = self._newest_event
+        if newest and event["key"] == newest["key"] and revision < newest["mod_revision"]:
+            return True
+        self._newest_event = event
+        return False
+
+    def _assume_dkv(self, name: str, fields: JsonObject) -> Origin:
+        """Check an object whose origin is unknown for signs that its strings are Base64."""
+        if self._base64_fields:
+            return Origin.DKV
+        if "flags" in fields and looks_encoded(fields.get("value")):
+            raise _ambiguity(name, has_encoded_keys=False)
+        if not self._has_text_keys:
+            if has_encoded_key_and_value(fields):
+                raise _ambiguity(name, has_encoded_keys=True)
+            self._has_text_keys = not looks_encoded(fields["key"])
+        return Origin.DKV
+
+    def _await_value(self, item: SourceItem, has_value: bool) -> list[SourceItem]:
+        self._without_value.append(item)
+        if has_value:
+            self._has_etcd_values = True
+            items = self._without_value
+            self._without_value = []
+            return items
+        if len(self._without_value) > _MAX_KEYS_WITHOUT_VALUE:
+            raise SourceError(_KEYS_ONLY_MESSAGE)
+        return []
+
+    def _decode(
+        self, name: str, fields: JsonObject, origin: Origin, base64_fields: Base64Fields
+    ) -> SourceItem:
+        value = fields.get("value")
+        if value is None and origin is Origin.DKV:
+            return _skip(name, 'the "value" field is missing or null')
+        is_key_encoded = base64_fields is Base64Fields.KEYS_AND_VALUES
+        is_value_encoded = base64_fields is not Base64Fields.NONE
+        try:
+            key = decode_field(name, "key", fields["key"], is_key_encoded)
+            value = b"" if value is None else decode_field(name, "value", value, is_value_encoded)
+        except ValueError:
+            return _skip(name, 'key and value must each be a string, or {"base64": "..."}')
+        if is_leased(fields, origin):
+            return LeasedKey(self._mapping.apply(key) or key)
+        return self._mapping.place(name, key, value, self._limits)
+
+
+def _skip(name: str, reason: str) -> SkippedItem:
+    return SkippedItem(name, reason, reason)
+
+
+def _ambiguity(subject: str, has_encoded_keys: bool) -> SourceError:
+    fields = Base64Fields.KEYS_AND_VALUES if has_encoded_keys else Base64Fields.VALUES
+    return SourceError(
+        f"cannot tell whether {subject} has plain text, or Base64 from "
+        f"{'etcdctl' if has_encoded_keys else 'Consul'}; add --base64 {fields} to decode it, or "
+        "--base64 none to store it as it is"
+    )
+
+
+def _missing_choice(header: JsonObject, first_key: Any, prefix: bytes) -> SourceError:
+    """Return the error for an export with a new prefix. It shows both outcomes for one key."""
+    key = b"KEY"
+    old = b""
+    with suppress(ValueError):
+        key = bytes_from_json(first_key)
+        old = bytes_from_json(header.get("prefix", ""))
+    if not old or is_bare(old):
+        old = key[: key.find(b"/", len(old)) + 1]
+    replacing = "--replace-prefix OLD to put the new prefix in the place of OLD"
+    if old:
+        replacing = (
+            f"--replace-prefix {shlex.quote(printable(os.fsdecode(old)))} to import "
+            f"{quote_key(key)} as {quote_key(prefix + key.removeprefix(old))}"
+        )
+    return SourceError(
+        f"an export has whole keys, so --prefix needs a choice: add {replacing}, or --nest to get "
+        f"{quote_key(prefix + key)}. Without --prefix, the keys keep their names"
+    )

@@ -1,0 +1,96 @@
+"""The source of an import: a directory, a JSON file, or standard input."""
+
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from dkv._host.files import FileError, input_name, open_input
+from dkv_services.admin.import_export.directory_source import (
+    DirectoryWalk,
+    HiddenEntries,
+    read_directory,
+)
+from dkv_services.admin.import_export.json_entries import Base64Fields
+from dkv_services.admin.import_export.json_source import read_json
+from dkv_services.admin.import_export.source_items import (
+    KeyMapping,
+    Remark,
+    SizeLimits,
+    SourceError,
+    SourceItem,
+)
+from dkv_services.formatting.text import format_count
+
+_NO_FILES_REASON = "the directory contains no files"
+_ONLY_HIDDEN_REASON = "the directory contains no visible files, and hidden ones need --hidden"
+
+
+class Source:
+    """Reads the keys to import. It knows nothing of the cluster but its size limits.
+
+    Args:
+        path: A directory, a JSON file, or `-` for standard input.
+        mapping: Turns the source's keys into the keys to store.
+        include_hidden: Also read the entries of a directory whose names start with a dot.
+        base64_fields: Which strings of a JSON file are Base64, if the file is not to decide that.
+
+    Attributes:
+        total: The number of items other than remarks, from the first item on. None for a pipe.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        mapping: KeyMapping,
+        *,
+        include_hidden: bool = False,
+        base64_fields: Base64Fields | None = None,
+    ) -> None:
+        self.total: int | None = None
+        self._path = path
+        self._mapping = mapping
+        self._include_hidden = include_hidden
+        self._base64_fields = base64_fields
+
+    def read(self, limits: SizeLimits) -> Iterator[SourceItem]:
+        """Lazily read the items. Larger keys and values than `limits` allows are skipped.
+
+        Raises:
+            FileError: The source is empty, or cannot be used. Unless it is a pipe or changes while
+                it is read, this happens before its first key.
+        """
+        read = self._read_directory if self._path.is_dir() else self._read_file
+        try:
+            yield from read(limits)
+        except SourceError as error:
+            raise FileError(f"{input_name(self._path)}: {error}") from None
+
+    def _read_directory(self, limits: SizeLimits) -> Iterator[SourceItem]:
+        walk = DirectoryWalk(self._path, include_hidden=self._include_hidden)
+        self.total = sum(1 for _entry in walk)
+        if walk.hidden.total:
+            yield Remark(_describe_hidden(walk.hidden))
+        if not self.total:
+            raise SourceError(_ONLY_HIDDEN_REASON if walk.hidden.total else _NO_FILES_REASON)
+        yield from read_directory(
+            self._path, self._mapping, limits, include_hidden=self._include_hidden
+        )
+
+    def _read_file(self, limits: SizeLimits) -> Iterator[SourceItem]:
+        name = input_name(self._path)
+        with open_input(self._path) as file:
+            read = partial(read_json, file, name, self._mapping, limits, self._base64_fields)
+            if file.seekable():
+                # Check the whole file first, so that a truncated export writes nothing.
+                start = file.tell()
+                self.total = sum(not isinstance(item, Remark) for item in read())
+                file.seek(start)
+            yield from read()
+
+
+def _describe_hidden(hidden: HiddenEntries) -> str:
+    count = format_count(hidden.total, "hidden entry", "hidden entries")
+    names = ", ".join(hidden.first_names)
+    if hidden.total > len(hidden.first_names):
+        names += ", ..."
+    return f"left out {count} ({names}); hidden entries may hold secrets, and need --hidden"
