@@ -482,7 +482,9 @@ def before_write(will_write: bool = True) -> Iterator[None]:
         yield
     except Denied as error:
         if will_write:
-            error.args = (str(error).replace(" --read ", " --write "), *error.args[1:])
+            message = str(error).replace(" --read ", " --write ")
+            message = message.replace(" role grant -- ", " role grant --write -- ")
+            error.args = (message, *error.args[1:])
         raise
 
 

@@ -1,10 +1,72 @@
 """Tells a folder's prefix from a bare name, which as a prefix would also match its neighbours."""
 
+from typing import Self
+
+from dkv._errors import Code, Invalid
+from dkv._host.text import quote_key
+from dkv._protocol.ranges import end_of_prefix
+
+
+class RawPrefix(bytes):
+    """A prefix that stands for every key that begins with it, wherever it ends.
+
+    `Cache`, `copy` and `revert_prefix` refuse a *bare* name, which ends in a letter, a digit or a
+    character outside ASCII, because "db" would also reach "db2/host". `access.grant` takes one as
+    that key and its folder. Write "db/" for the folder, or else::
+
+        kv.copy(RawPrefix("shard"), RawPrefix("old/shard"))  # shard1, shard2, shards/…
+
+    Args:
+        prefix: The prefix. Text is encoded as UTF-8.
+    """
+
+    __slots__ = ()
+
+    def __new__(cls, prefix: str | bytes) -> Self:
+        if not isinstance(prefix, str | bytes):
+            raise TypeError(f"a prefix must be str or bytes, not {type(prefix).__name__}")
+        encoded = prefix.encode(errors="surrogateescape") if isinstance(prefix, str) else prefix
+        return super().__new__(cls, encoded)
+
+    def __repr__(self) -> str:
+        return f"RawPrefix({bytes(self)!r})"
+
 
 def is_bare(name: bytes) -> bool:
     """Return whether a name ends in a letter, a digit or a character outside ASCII.
 
-    As a prefix, the bare name `db/password` also matches `db/password-admin`.
+    As a prefix, the bare name `db/password` also matches `db/password-admin`. A `RawPrefix` is
+    meant to, so it is never bare.
     """
     last = name[-1:]
-    return last.isalnum() or not last.isascii()
+    return (last.isalnum() or not last.isascii()) and not isinstance(name, RawPrefix)
+
+
+def check_prefix(prefix: bytes, alternative: str = "") -> bytes:
+    """Return a prefix as plain bytes, or raise `Invalid` if it is a bare name.
+
+    Args:
+        prefix: The prefix, which may be a `RawPrefix`.
+        alternative: A further remedy for the message, as a sentence.
+    """
+    if is_bare(prefix):
+        message = (
+            f"the prefix {quote_key(prefix)} also covers its neighbours, such as "
+            f"{quote_key(prefix + b'2')}; write {quote_key(prefix + b'/')} for the folder, or "
+            f"dkv.RawPrefix({quote_key(prefix)}) if you mean every key that begins like that"
+        )
+        raise Invalid(Code.BAD_REQUEST, f"{message}. {alternative}" if alternative else message)
+    return bytes(prefix)
+
+
+def granted_ranges(name: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the key ranges of a grant: a prefix, or for a bare name, that key and its folder."""
+    if is_bare(name):
+        folder = name + b"/"
+        return [(name, name + b"\0"), (folder, end_of_prefix(folder))]
+    return [(bytes(name), end_of_prefix(name))]
+
+
+def removed_ranges(name: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the key ranges that a name may have been granted as, whether raw or not."""
+    return list(dict.fromkeys(granted_ranges(RawPrefix(name)) + granted_ranges(name)))

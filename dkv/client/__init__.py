@@ -18,7 +18,7 @@ The implementation, from top to bottom:
     _async_methods, _pipeline      the request methods, and batches of synchronous calls
     _locks/                        locks and elections
     _watch, _watch_stream, _lease  watches and leases, as coroutines
-    _txn, _results                 transactions, and the types that methods return
+    _txn, _copy, _results          transactions, and the types that methods return
     _tracing, _spans               OpenTelemetry
     _loop_driver                   drives the engine from an event loop
     _engine/                       the non-blocking core: batching, retries, failover and sockets
@@ -44,6 +44,7 @@ from dkv._errors import (
     Unavailable,
     Uncertain,
 )
+from dkv._prefixes import RawPrefix
 from dkv._protocol.access import AccessList, RangePermission, Revocation, User
 from dkv._protocol.results import Item, SpaceRow
 from dkv._protocol.status import ClusterInfo, MemberInfo, NodeStatus
@@ -51,6 +52,7 @@ from dkv._security.errors import CertificateError
 from dkv.client._blocking.methods import AccessControl
 from dkv.client._blocking.wrappers import Lease, Watch
 from dkv.client._connection_state import ConnectionState
+from dkv.client._engine.calls import DELETE
 from dkv.client._locks.blocking import BaseLock, Election, LeaderPermit, Lock, Permit
 from dkv.client._pipeline import PendingResult, Pipeline
 from dkv.client._results import (
@@ -76,6 +78,7 @@ if TYPE_CHECKING:
     from dkv.client._watch import AsyncWatch
 
 __all__ = [
+    "DELETE",  # What the function of `update` returns to delete the key.
     "AccessControl",
     "AccessList",
     "AsyncAccessControl",
@@ -121,6 +124,7 @@ __all__ = [
     "Permit",
     "Pipeline",
     "RangePermission",
+    "RawPrefix",
     "Rejected",
     "RequestError",
     "Revocation",

@@ -31,12 +31,15 @@ from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.results import DeleteRangeResult, Item, SpaceRow, add_space
 from dkv._protocol.status import ClusterInfo, NodeStatus
 from dkv._protocol.txn import TxnBody
+from dkv.client import _copy
 from dkv.client import _txn as txn
 from dkv.client._engine import calls
 from dkv.client._engine.calls import (
+    DELETE,
     LINEARIZABLE,
     OMITTED,
     CallSpec,
+    Deletion,
     HasId,
     Key,
     ListOptions,
@@ -56,7 +59,7 @@ from dkv.client._results import (
     Response,
     Written,
 )
-from dkv.client._txn import Compare, Do
+from dkv.client._txn import Compare, Do, If
 
 T = TypeVar("T")
 
@@ -79,7 +82,7 @@ class AsyncMethods(ABC):
         key: Key,
         value: Key,
         *,
-        expected: int | None = OMITTED,
+        expected: int = OMITTED,
         lease: HasId | int | None = None,
         ttl: float | None = None,
         ignore_lease: bool = False,
@@ -94,7 +97,6 @@ class AsyncMethods(ABC):
             key: The key. Text is encoded as UTF-8.
             value: The new value. Text is encoded as UTF-8.
             expected: Write only if the key has this `mod_revision`, or with 0, does not exist.
-                Passing None checks nothing, and is deprecated.
             lease: A lease or lease id. The key is deleted when the lease expires or is revoked.
             ttl: Delete the key after this many seconds, using a new lease that is not renewed.
             ignore_lease: Keep the key attached to its current lease.
@@ -107,8 +109,6 @@ class AsyncMethods(ABC):
             ConditionFailed: The key is not at the revision `expected`.
             Rejected: The lease does not exist, or the cluster is out of space.
         """
-        if expected is None:
-            calls.warn_of_expected_none()
         return await self._call(
             txn.put(key, value, expected, lease, ttl, ignore_lease, self._rng), timeout
         )
@@ -138,14 +138,13 @@ class AsyncMethods(ABC):
         return await self._call(calls.get(key, consistency or self.consistency, revision), timeout)
 
     async def delete(
-        self, key: Key, *, expected: int | None = OMITTED, timeout: float | None = None
+        self, key: Key, *, expected: int = OMITTED, timeout: float | None = None
     ) -> Deleted:
         """Delete a key if it exists.
 
         Args:
             key: The key.
             expected: Delete only if the key has this `mod_revision`.
-                Passing None checks nothing, and is deprecated.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
@@ -154,12 +153,10 @@ class AsyncMethods(ABC):
         Raises:
             ConditionFailed: The key is not at the revision `expected`.
         """
-        if expected is None:
-            calls.warn_of_expected_none()
         return await self._call(calls.delete(key, expected), timeout)
 
     async def delete_range(
-        self, start: Key, end: Key = b"", *, timeout: float | None = None
+        self, start: Key, end: Key = OMITTED, *, timeout: float | None = None
     ) -> int:
         """Delete all keys in a range. Many keys take several batches, so this is not atomic.
 
@@ -168,7 +165,7 @@ class AsyncMethods(ABC):
 
         Args:
             start: The first key of the range.
-            end: The exclusive end of the range. If empty, the range has no upper bound.
+            end: The exclusive end of the range, which is required. `b""` means no upper bound.
             timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
@@ -177,7 +174,7 @@ class AsyncMethods(ABC):
         Raises:
             Uncertain: Some keys may have been deleted. Repeat the call to delete the rest.
         """
-        op = ops.DeleteRange(as_bytes(start), as_bytes(end))
+        op = calls.delete_range(start, end)
         total = 0
         has_more = True
         while has_more:
@@ -344,56 +341,137 @@ class AsyncMethods(ABC):
         return await self._call(calls.add(key, by), timeout)
 
     async def copy(
-        self, prefix: Key, to: Key, *, move: bool = False, timeout: float | None = None
+        self,
+        prefix: Key,
+        to: Key,
+        *,
+        move: bool = False,
+        single_key: bool = False,
+        on_overwrite: Callable[[Sequence[bytes]], object] | None = None,
+        timeout: float | None = None,
     ) -> int:
-        """Copy or move all keys under a prefix, in one revision.
+        """Copy or move all keys under a prefix, or one key, in one revision.
 
-        Unlike `Do.copy`, this first checks that no overwritten key would lose its lease.
+        Existing keys are overwritten. Unlike `Do.copy`, this first checks that none of them would
+        lose its lease.
 
         Args:
-            prefix: The source prefix.
-            to: The destination prefix.
+            prefix: The source prefix, such as "config/", or a `RawPrefix`.
+            to: The destination prefix, likewise.
             move: Delete the source keys. Moved keys keep their leases, but copies have none.
+            single_key: Take `prefix` and `to` as the names of single keys.
+            on_overwrite: A plain function that is first called with the keys that would be
+                overwritten, if there are any. It can raise an exception to cancel the copy. No
+                other key is overwritten then, and none that has changed in the meantime.
             timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             The number of keys copied or moved.
 
         Raises:
-            ConditionFailed: A destination key would be detached from its lease.
-            Invalid: There are more than 4,096 keys (2,048 for a move) or 1 MiB of values.
+            ConditionFailed: A destination key would be detached from its lease. Or, with
+                `single_key` or `on_overwrite`, another client has changed the keys concurrently.
+            Invalid: A prefix is a bare name, such as "config". Or there are more than 4,096 keys
+                (2,048 with `move` or `on_overwrite`) or 1 MiB of values.
         """
-        request = calls.copy(prefix, to, move)
-        prefix = as_bytes(prefix)
-        to = as_bytes(to)
-        # Maps each destination key to the lease that it will have after the copy.
+        if on_overwrite is not None:
+            calls.check_callback("on_overwrite", on_overwrite)
+        if single_key:
+            return await self._copy_key(as_bytes(prefix), as_bytes(to), move, on_overwrite, timeout)
+        prefix = calls.as_prefix(prefix, _copy.SINGLE_KEY_ADVICE)
+        to = calls.as_prefix(to, _copy.SINGLE_KEY_ADVICE)
+        return await self._copy_prefix(ops.Copy(prefix, to, move), on_overwrite, timeout)
+
+    async def _copy_key(
+        self,
+        key: bytes,
+        to: bytes,
+        move: bool,
+        on_overwrite: Callable[[Sequence[bytes]], object] | None,
+        timeout: float | None,
+    ) -> int:
+        if key == to:
+            raise Invalid(Code.BAD_REQUEST, f"cannot copy or move key {quote_key(key)} to itself")
+        with before_write(will_write=move):
+            source = await self.get(key, consistency=LINEARIZABLE, timeout=timeout)
+        if source is None:
+            return 0
+        with before_write():
+            overwritten = await self.get(to, consistency=LINEARIZABLE, timeout=timeout)
+        if overwritten:
+            _copy.check_lease(overwritten, source.lease if move else 0)
+            if on_overwrite:
+                on_overwrite([to])
+        if not await self._call(_copy.copy_key(source, to, overwritten, move), timeout):
+            raise _copy.conflict_error(key, to)
+        return 1
+
+    async def _copy_prefix(
+        self,
+        op: ops.Copy,
+        on_overwrite: Callable[[Sequence[bytes]], object] | None,
+        timeout: float | None,
+    ) -> int:
+        with before_write():
+            first = await self.page(
+                op.to, limit=1, keys_only=True, consistency=LINEARIZABLE, timeout=timeout
+            )
+        conditions = [If.count(op.to) == 0]
+        if first.items or first.token:
+            leases, revision = await self._find_targets(op, timeout)
+            overwritten = await self._find_overwritten(leases, timeout)
+            if overwritten and on_overwrite:
+                on_overwrite([item.key for item in overwritten])
+            conditions = _copy.overwrites_only(overwritten, [*leases], op.prefix, revision)
+        if on_overwrite is None:
+            return await self._call(CallSpec(calls.encode(op), calls.raw_result), timeout)
+        try:
+            outcome = await self._call(_copy.copy_if(conditions, op), timeout)
+        except ConditionFailed:
+            raise _copy.conflict_error(op.prefix, op.to) from None
+        return int(outcome.results[-1])
+
+    async def _find_targets(
+        self, op: ops.Copy, timeout: float | None
+    ) -> tuple[dict[bytes, int], int]:
+        """Return the lease that a copy gives each destination key, and the revision of the read."""
         leases: dict[bytes, int] = {}
         page = None
-        while page is None or (page.token and len(leases) <= MAX_TXN_KEYS):
-            with before_write(will_write=move):
+        revision = 0
+        while page is None or page.token:
+            with before_write(will_write=op.move):
                 page = await self._call(
-                    calls.keys_after(page, prefix, end_of_prefix(prefix)), timeout
+                    calls.keys_after(page, op.prefix, end_of_prefix(op.prefix)), timeout
                 )
+            revision = revision or page.store_revision
             for item in page.items:
-                leases[to + item.key.removeprefix(prefix)] = item.lease if move else 0
-        # With too many keys the check is skipped, because the cluster rejects the copy anyway.
+                leases[op.to + item.key.removeprefix(op.prefix)] = item.lease if op.move else 0
+            if len(leases) > MAX_TXN_KEYS:
+                message = f"cannot copy or move more than {MAX_TXN_KEYS:,} keys at once"
+                raise Invalid(Code.TXN_TOO_LARGE, f"{message}; use several longer prefixes")
+        return leases, revision
+
+    async def _find_overwritten(
+        self, leases: dict[bytes, int], timeout: float | None
+    ) -> Sequence[Item]:
+        """Return the destination keys that exist. Raise if one of them would lose its lease."""
+        overwritten = []
         page = None
-        while 0 < len(leases) <= MAX_TXN_KEYS and (page is None or page.token):
+        while leases and (page is None or page.token):
             # The range must include the last destination key. The usual exclusive end, that key
             # plus a zero byte, could exceed the maximum key length.
             end = end_of_prefix(max(leases))
-            with before_write():
-                page = await self._call(calls.keys_after(page, min(leases), end), timeout)
+            page = await self._call(calls.keys_after(page, min(leases), end), timeout)
             for item in page.items:
-                if item.lease and item.lease != leases.get(item.key, item.lease):
-                    alternative = "overwrite it with a `copy` operation in a transaction"
-                    raise calls.lease_error(item, alternative)
-        return await self._call(request, timeout)
+                if item.key in leases:
+                    _copy.check_lease(item, leases[item.key])
+                    overwritten.append(item)
+        return overwritten
 
     async def update(
         self,
         key: Key,
-        change: Callable[[bytes | None], Key | None],
+        change: Callable[[bytes | None], Key | Deletion | None],
         *,
         tries: int = 100,
         timeout: float | None = None,
@@ -402,8 +480,9 @@ class AsyncMethods(ABC):
 
         Args:
             key: The key.
-            change: Maps the old value to the new value, where None means that the key does not
-                exist. It is called again if another client changes the key first.
+            change: Receives the old value, or None if the key does not exist. It returns the new
+                value, or `dkv.DELETE` to delete the key. For a missing key, None also leaves it
+                missing. It is called again if another client changes the key first.
             tries: The maximum number of attempts.
             timeout: Seconds allowed for each request, including retries. Default: the client's.
 
@@ -412,11 +491,18 @@ class AsyncMethods(ABC):
 
         Raises:
             ConditionFailed: Every attempt conflicted with another write.
+            TypeError: `change` returned None for an existing key, which is left as it is.
         """
         for _ in range(tries):
             with before_write():
                 item = await self.get(key, consistency=LINEARIZABLE, timeout=timeout)
-            value = change(item.value if item else None)
+            result = change(item.value if item else None)
+            if item and result is None:
+                raise TypeError(
+                    f"the function that updates key {quote_key(key)} returned None; return the old "
+                    "value to keep it, or dkv.DELETE to delete the key"
+                )
+            value = None if result is DELETE else result
             lease = item.lease if item else 0
             written = await self._call(txn.compare_and_swap(key, item, value, lease), timeout)
             if written is not None:
@@ -545,7 +631,7 @@ class AsyncMethods(ABC):
         128 keys or 256 KiB.
 
         Args:
-            prefix: The prefix.
+            prefix: The prefix, such as "config/", or a `RawPrefix`.
             revision: The revision to restore.
             timeout: Seconds allowed for each request, including retries. Default: the client's.
 
@@ -555,8 +641,11 @@ class AsyncMethods(ABC):
         Raises:
             Compacted: The revision has been compacted.
             ConditionFailed: A key changed concurrently, and nothing was reverted.
+            Invalid: `prefix` is a bare name, such as "config".
             Uncertain: Some keys may have been reverted. Repeat the call to revert the rest.
         """
+        calls.check_revision(revision)
+        prefix = calls.as_prefix(prefix, "For one key, use `revert`.")
         with before_write():
             changes = [
                 change
@@ -808,8 +897,13 @@ class AsyncAccessControl:
     ) -> bool:
         """Give a user access to the keys under some prefixes, in addition to what it has.
 
+        A bare name, which ends in a letter, a digit or a character outside ASCII, stands for that
+        key and its folder: "db" grants "db" and the prefix "db/", but not "db2". To grant every key
+        that begins like that, pass a `RawPrefix`.
+
         The permissions go to the user's personal role, "@NAME". The user and that role are created
-        if necessary. Up to 256 prefixes, or 32 KiB, take effect atomically.
+        if necessary. Up to 256 prefixes, or 32 KiB, take effect atomically. A bare name counts
+        twice.
 
         Args:
             name: The user's name.
@@ -825,7 +919,7 @@ class AsyncAccessControl:
             Invalid: No prefix was given, or the rules would become too large.
             Uncertain: Some prefixes may have been granted. Repeat the call to grant the rest.
         """
-        changes = calls.grant_prefixes(name, read, write)
+        changes = [calls.change_access(op) for op in calls.grants(name, read, write)]
         if not changes:
             raise Invalid(
                 Code.BAD_REQUEST,
@@ -834,19 +928,20 @@ class AsyncAccessControl:
         results = await self._kv._call_batch(changes, timeout)
         count = results.count(True)
         if errors := [result for result in results if isinstance(result, RequestError)]:
-            with after_change(f"granting {count} of {len(changes)} prefixes" if count else ""):
+            with after_change(f"granting {count} of {len(changes)} permissions" if count else ""):
                 # A rejection must not hide that another request may have been applied.
                 raise min(errors, key=lambda error: isinstance(error, Rejected))
         return count > 0
 
     async def remove(
-        self, name: str, prefixes: Prefixes | None = None, *, timeout: float | None = None
+        self, name: str, prefixes: Prefixes = OMITTED, *, timeout: float | None = None
     ) -> bool:
         """Undo `grant`. The user keeps its other roles, and any role in its certificate.
 
         Args:
             name: The user's name.
-            prefixes: One or more prefixes, exactly as they were granted. Default: all of them.
+            prefixes: One or more prefixes, as they were granted. Default: all of them. A bare
+                name removes that key, its folder, and the `RawPrefix` of that name.
             timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
@@ -858,7 +953,7 @@ class AsyncAccessControl:
         """
         count = 0
         for call in calls.remove_prefixes(name, prefixes):
-            progress = f"removing {count} of the prefixes" if count else ""
+            progress = f"removing {count} of the permissions" if count else ""
             with after_change(progress), suppress(ConditionFailed):
                 count += await self._kv._call(call, timeout)
         return count > 0

@@ -125,7 +125,7 @@ class Pipeline:
             self.wait()
 
     def put(
-        self, key: Key, value: Key, *, expected: int | None = OMITTED, timeout: float | None = None
+        self, key: Key, value: Key, *, expected: int = OMITTED, timeout: float | None = None
     ) -> PendingResult[Written]:
         """Start a `Client.put`.
 
@@ -133,14 +133,11 @@ class Pipeline:
             key: The key.
             value: The new value.
             expected: Write only if the key has this `mod_revision`, or with 0, does not exist.
-                Passing None checks nothing, and is deprecated.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The pending result.
         """
-        if expected is None:
-            calls.warn_of_expected_none()
         return self._start(calls.put(key, value, expected), timeout)
 
     def get(
@@ -159,21 +156,18 @@ class Pipeline:
         return self._start(calls.get(key, consistency or self._consistency), timeout)
 
     def delete(
-        self, key: Key, *, expected: int | None = OMITTED, timeout: float | None = None
+        self, key: Key, *, expected: int = OMITTED, timeout: float | None = None
     ) -> PendingResult[Deleted]:
         """Start a `Client.delete`.
 
         Args:
             key: The key.
             expected: Delete only if the key has this `mod_revision`.
-                Passing None checks nothing, and is deprecated.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The pending result.
         """
-        if expected is None:
-            calls.warn_of_expected_none()
         return self._start(calls.delete(key, expected), timeout)
 
     def add(self, key: Key, by: int = 1, *, timeout: float | None = None) -> PendingResult[int]:

@@ -19,13 +19,13 @@ from typing import Any, NamedTuple, NoReturn, TypeVar, Unpack
 from msgspec.structs import replace
 
 from dkv._errors import Code, Invalid
-from dkv._limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, MS, take_within_size
+from dkv._limits import KIB, MAX_LEASE_ID, MAX_TXN_DEPTH, MAX_TXN_LIST_LENGTH, MS, take_within_size
 from dkv._protocol import ops
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.results import BranchResult, Item, TxnResult
 from dkv._protocol.txn import TARGETS, TxnBody, TxnCompare, WriteFlags, classify_txn, pack_txn
 from dkv.client._engine import calls
-from dkv.client._engine.calls import CallSpec, HasId, Key, as_bytes, encode, lease_id
+from dkv.client._engine.calls import OMITTED, CallSpec, HasId, Key, as_bytes, encode, lease_id
 from dkv.client._engine.grouping import PUTS, UNBATCHED, WRITES, CallResult
 from dkv.client._engine.page_options import PageOptions
 from dkv.client._results import Deleted, Difference, Outcome, Page, Response, Written
@@ -312,17 +312,17 @@ class Do:
         return Do(ops.Delete(as_bytes(key)), _parse_deleted)
 
     @staticmethod
-    def delete_range(start: Key, end: Key = b"") -> "Do":
+    def delete_range(start: Key, end: Key = OMITTED) -> "Do":
         """Delete a range of keys.
 
         Args:
             start: The first key of the range.
-            end: The exclusive end of the range. If empty, the range has no upper bound.
+            end: The exclusive end of the range, which is required. `b""` means no upper bound.
 
         Returns:
             An operation whose result is the number of deleted keys.
         """
-        return Do(ops.DeleteRange(as_bytes(start), as_bytes(end)))
+        return Do(calls.delete_range(start, end))
 
     @staticmethod
     def delete_prefix(prefix: Key) -> "Do":
@@ -341,14 +341,17 @@ class Do:
         """Copy or move the keys under a prefix, overwriting existing keys.
 
         Args:
-            prefix: The source prefix.
-            to: The destination prefix.
+            prefix: The source prefix, such as "config/", or a `RawPrefix`.
+            to: The destination prefix, likewise.
             move: Delete the source keys. Moved keys keep their leases, but copies have none.
 
         Returns:
             An operation whose result is the number of keys.
+
+        Raises:
+            Invalid: A prefix is a bare name, such as "config".
         """
-        return Do(ops.Copy(as_bytes(prefix), as_bytes(to), move))
+        return Do(ops.Copy(calls.as_prefix(prefix), calls.as_prefix(to), move))
 
     @staticmethod
     def lease_grant(lease: int, ttl: float) -> "Do":
@@ -470,6 +473,7 @@ def _validate_list(argument: object, element_type: type[T], name: str) -> tuple[
 def transact(transaction: Do, consistency: str = calls.LINEARIZABLE) -> CallSpec[Outcome]:
     """Build the call for a `Do.txn`. A read-only transaction bypasses the Raft log."""
     assert isinstance(transaction._op, TxnBody)
+    _check_depth(transaction._op)
     flags = classify_txn(transaction._op)
     body = pack_txn(transaction._op)
 
@@ -482,6 +486,17 @@ def transact(transaction: Do, consistency: str = calls.LINEARIZABLE) -> CallSpec
     if not flags.writes:
         return CallSpec(encode(ops.ReadTxn(body, calls.serializable_flag(consistency))), parse)
     return CallSpec(encode(ops.Txn(body)), parse, kind=_choose_kind(flags))
+
+
+def _check_depth(body: TxnBody) -> None:
+    """Raise `Invalid` for a nesting that nodes reject, before encoding it can exhaust the stack."""
+    level = [body]
+    for _ in range(MAX_TXN_DEPTH):
+        level = [op for txn in level for op in txn.then + txn.otherwise if type(op) is TxnBody]
+        if not level:
+            return
+    message = f"transaction is nested more than {MAX_TXN_DEPTH} levels deep"
+    raise Invalid(Code.TXN_TOO_LARGE, message)
 
 
 def _choose_kind(flags: WriteFlags) -> str:
@@ -497,6 +512,7 @@ def _choose_kind(flags: WriteFlags) -> str:
 def execute(op: ops.Operation | TxnBody) -> CallSpec[Response]:
     """Build the call for `Client.execute`."""
     if isinstance(op, TxnBody):
+        _check_depth(op)
         kind = _choose_kind(classify_txn(op))
         return CallSpec(encode(ops.Txn(pack_txn(op))), _parse_response, kind=kind)
     if not isinstance(op, ops.Operation):
@@ -521,7 +537,7 @@ def generate_lease_id(rng: Random) -> int:
 def put(
     key: Key,
     value: Key,
-    expected: int | None,
+    expected: int,
     lease: HasId | int | None,
     ttl: float | None,
     ignore_lease: bool,
@@ -532,16 +548,16 @@ def put(
         return calls.put(key, value, expected)
     key = as_bytes(key)
     value = as_bytes(value)
-    expected = calls.check_expected(expected)
+    revision = calls.check_expected(expected)
     if bool(lease) + (ttl is not None) + bool(ignore_lease) > 1:
         raise Invalid(Code.BAD_REQUEST, "specify only one of `lease`, `ttl` and `ignore_lease`")
     if ttl is None:
-        op = ops.Put(key, value, expected, lease_id(lease or 0), ignore_lease)
+        op = ops.Put(key, value, revision, lease_id(lease or 0), ignore_lease)
         # The arguments after `last_field` are not sent.
         return CallSpec(encode(op, last_field="ignore_lease"), calls.parse_written)
     lease = generate_lease_id(rng)
     call = transact(
-        Do.txn(then=[Do.lease_grant(lease, ttl), Do(ops.Put(key, value, expected, lease))])
+        Do.txn(then=[Do.lease_grant(lease, ttl), Do(ops.Put(key, value, revision, lease))])
     )
 
     def parse(response: CallResult) -> Written:
@@ -562,7 +578,7 @@ def compare_and_swap(
         lease: The lease for the new value, or 0.
     """
     write = Do.delete(key) if value is None else Do.put(key, value, lease=lease)
-    call = transact(Do.txn([_if_unchanged(key, item)], [write]))
+    call = transact(Do.txn([if_unchanged(key, item)], [write]))
 
     def parse(response: CallResult) -> Written | None:
         outcome = call.parse(response)
@@ -583,12 +599,13 @@ def revert(changes: list[Difference], start: int) -> CallSpec[Outcome]:
     then = []
     for change in take_within_size(_MAX_REVERT_BYTES_PER_TXN, candidates, _revert_size):
         key = _changed_key(change)
-        when.append(_if_unchanged(key, change.new))
+        when.append(if_unchanged(key, change.new))
         then.append(Do.put(key, change.old.value) if change.old else Do.delete(key))
     return transact(Do.txn(when, then))
 
 
-def _if_unchanged(key: Key, item: Item | None) -> Compare:
+def if_unchanged(key: Key, item: Item | None) -> Compare:
+    """Require that a key is still as it was read. None stands for a missing key."""
     return If.mod_revision(key) == (item.mod_revision if item else 0)
 
 

@@ -38,6 +38,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, overload
 from dkv import lowlevel
 from dkv._host.process_identity import ProcessIdentity, current_process
 from dkv._missing_attribute import MissingAttribute
+from dkv._prefixes import check_prefix
 from dkv.client import (
     AsyncClient,
     AsyncWatch,
@@ -265,7 +266,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         on_stale: Callable[[bool], object] | None = None,
         stale_after: float = 10.0,
     ) -> None:
-        self._prefix = to_bytes(prefix)
+        self._prefix = check_prefix(to_bytes(prefix))
         super().__init__(kv, f"cache of {to_text(self._prefix)!r}")
         if not 0 < stale_after < math.inf:
             raise Invalid(
@@ -715,8 +716,9 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
 
     Args:
         kv: The client, which needs read access to the prefix.
-        prefix: The prefix. The mapping's keys are the text after it. Bytes that are not UTF-8 are
-            represented as by the error handler "surrogateescape".
+        prefix: The prefix, such as "config/", or a `RawPrefix`. The mapping's keys are the text
+            after it. Bytes that are not UTF-8 are represented as by the error handler
+            "surrogateescape".
         decode: A callable that converts a value's bytes, or a pydantic model for JSON values. If it
             raises, the key keeps its last valid value, or is absent if it has none. Readers share
             the result, and must not modify it.
@@ -727,7 +729,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         stale_after: The number of seconds by which the cache may lag before `stale` is true.
 
     Raises:
-        Invalid: `stale_after` is not positive.
+        Invalid: `prefix` is a bare name, such as "config", or `stale_after` is not positive.
     """
 
     def __init__(

@@ -4,13 +4,12 @@ import os
 from collections.abc import Callable
 
 from dkv._errors import Misconfigured
-from dkv._ids import INSECURE_PRINCIPAL, check_user_name, personal_role
+from dkv._ids import INSECURE_PRINCIPAL, check_user_name
 from dkv._limits import MAX_KEY_BYTES
 from dkv._protocol import ops
-from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.schema import BuiltInRole
 from dkv._security.certificate import CLIENT_ROLES
-from dkv.client._engine.calls import Prefixes, list_prefixes
+from dkv.client._engine.calls import Prefixes, grants, list_prefixes
 from dkv_actors.core.principal import ANONYMOUS_ADMIN, Principal
 
 _KEY_BYTES = 32
@@ -84,12 +83,11 @@ def build_grants(name: str, read: Prefixes | None, write: Prefixes | None) -> li
     Raises:
         Misconfigured: A prefix is invalid.
     """
-    return [
-        ops.AccessRoleGrant(personal_role(name), prefix, end_of_prefix(prefix), is_write)
-        for prefixes, is_write in ((read, False), (write, True))
-        if prefixes is not None
-        for prefix in map(_validate_prefix, list_prefixes(prefixes))
-    ]
+    readable, writable = (
+        [] if prefixes is None else [*map(_validate_prefix, list_prefixes(prefixes))]
+        for prefixes in (read, write)
+    )
+    return [*grants(name, readable, writable)]
 
 
 def _validate_prefix(value: object) -> bytes:

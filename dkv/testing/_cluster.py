@@ -115,7 +115,8 @@ class MemoryCluster:
                 it is an admin.
             role: The role that the certificate carries: "reader", "writer", "admin", "backup", or
                 "client" for none. Default: none with `read` or `write`, and otherwise "writer".
-            read: Prefixes that the user may read, in addition to what it was granted before.
+            read: Prefixes that the user may read, in addition to what it was granted before. As
+                in `access.grant`, a bare name such as "db" stands for that key and "db/".
             write: Prefixes that the user may read and write.
             timeout: As for `Client`.
             consistency: As for `Client`.

@@ -6,11 +6,11 @@ node may append fields to a result, so the parsers ignore extra fields.
 """
 
 import inspect
-import warnings
 from collections.abc import Callable, Iterable
+from enum import Enum
 from functools import partial
 from numbers import Real
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import astuple, replace
@@ -19,6 +19,7 @@ from dkv._errors import Code, ConditionFailed, Invalid
 from dkv._host.text import quote_key
 from dkv._ids import personal_role
 from dkv._limits import MAX_LEASE_TTL_MS, MAX_TXN_KEYS
+from dkv._prefixes import RawPrefix, check_prefix, granted_ranges, removed_ranges
 from dkv._protocol import ops
 from dkv._protocol.access import AccessList
 from dkv._protocol.ranges import end_of_prefix
@@ -138,7 +139,19 @@ def as_bytes(text: Key) -> bytes:
         return text.encode()
     if type(text) is bytes:
         return text
+    if isinstance(text, RawPrefix):
+        return bytes(text)
     raise TypeError(f"keys and values must be str or bytes, not {type(text).__name__}")
+
+
+def as_name(text: Key) -> bytes:
+    """Like `as_bytes`, but keep a `RawPrefix`."""
+    return text if isinstance(text, RawPrefix) else as_bytes(text)
+
+
+def as_prefix(text: Key, alternative: str = "") -> bytes:
+    """Like `as_bytes`, but refuse a bare name, as `check_prefix` does."""
+    return check_prefix(as_name(text), alternative)
 
 
 def as_seconds(name: str, value: Any) -> float:
@@ -148,12 +161,18 @@ def as_seconds(name: str, value: Any) -> float:
     raise TypeError(f"`{name}` must be a number of seconds, not {redact(repr(value))}")
 
 
+def check_callback(name: str, callback: object) -> None:
+    """Raise `TypeError` unless the argument `name` is a plain function."""
+    if not callable(callback):
+        raise TypeError(f"`{name}` must be callable, not {callback!r}")
+    if inspect.iscoroutinefunction(callback):
+        raise TypeError(f"`{name}` is not awaited, so pass a plain function, not {callback!r}")
+
+
 def check_on_lost(on_lost: object) -> None:
     """Raise `TypeError` for an invalid callback now, rather than when a lease is lost."""
-    if on_lost is not None and not callable(on_lost):
-        raise TypeError(f"`on_lost` must be callable, not {on_lost!r}")
-    if inspect.iscoroutinefunction(on_lost):
-        raise TypeError(f"`on_lost` is not awaited, so pass a plain function, not {on_lost!r}")
+    if on_lost is not None:
+        check_callback("on_lost", on_lost)
 
 
 def check_revision(revision: int) -> None:
@@ -169,31 +188,33 @@ class _Omitted:
         return "OMITTED"
 
 
-# The default of `expected`, which tells a write without a condition from an accidental None. It is
-# typed as `Any` to keep its class out of the public signatures.
+# The default of an argument whose omission must be told from an accidental None. It is typed as
+# `Any` to keep its class out of the public signatures.
 OMITTED: Any = _Omitted()
 
 
-def warn_of_expected_none() -> None:
-    """Warn the caller of a public method that it has passed `expected=None`."""
-    # By default, Python shows a `DeprecationWarning` only for code in `__main__`.
-    warnings.warn(
-        "`expected=None` is deprecated, because dkv then changes the key without any check; pass 0 "
-        "if the key must not exist, or omit `expected`",
-        FutureWarning,
-        stacklevel=3,
-    )
+class Deletion(Enum):
+    """The type of `DELETE`."""
+
+    DELETE = "DELETE"
+
+    def __repr__(self) -> str:
+        return "dkv.DELETE"
 
 
-def check_expected(expected: int | None) -> int | None:
-    """Return the revision `expected`, or None if there is none. Raise `TypeError` if invalid."""
+DELETE: Final = Deletion.DELETE
+
+
+def check_expected(expected: int) -> int | None:
+    """Return the revision `expected`, or None if it is OMITTED. Raise `TypeError` if invalid."""
     if expected is OMITTED:
         return None
-    if expected is None or type(expected) is int:
+    if type(expected) is int:
         return expected
+    actual = "None" if expected is None else f"a value of type {type(expected).__name__}"
     raise TypeError(
-        "`expected` must be the key's `mod_revision`, or 0 for a missing key, not a value of type "
-        f"{type(expected).__name__}"
+        f"`expected` must be the key's `mod_revision`, not {actual}; pass 0 if the key must not "
+        "exist, or omit `expected` to check nothing"
     )
 
 
@@ -271,7 +292,7 @@ def parse_page(response: CallResult) -> Page:
 
 
 # -- writes --------------------------------------------------------------------------------------
-def put(key: Key, value: Key, expected: int | None) -> CallSpec[Written]:
+def put(key: Key, value: Key, expected: int = OMITTED) -> CallSpec[Written]:
     """Build a `put` operation without a lease. `txn.put` handles the lease options.
 
     If `expected` is set, the put succeeds only if the key was last modified at that revision.
@@ -284,11 +305,6 @@ def put(key: Key, value: Key, expected: int | None) -> CallSpec[Written]:
 def add(key: Key, by: int) -> CallSpec[int]:
     """Build an increment of a counter."""
     return CallSpec(encode(ops.Add(as_bytes(key), by)), raw_result)
-
-
-def copy(prefix: Key, to: Key, move: bool) -> CallSpec[int]:
-    """Build an operation that copies or moves the keys under a prefix."""
-    return CallSpec(encode(ops.Copy(as_bytes(prefix), as_bytes(to), move)), raw_result)
 
 
 def lease_grant(lease: int, ttl: float) -> CallSpec[int]:
@@ -306,7 +322,7 @@ def lease_revoke(lease: HasId | int) -> CallSpec[int]:
     return CallSpec(encode(ops.LeaseRevoke(lease_id(lease))), raw_result)
 
 
-def delete(key: Key, expected: int | None) -> CallSpec[Deleted]:
+def delete(key: Key, expected: int = OMITTED) -> CallSpec[Deleted]:
     """Build an operation that deletes one key."""
 
     def parse(response: CallResult) -> Deleted:
@@ -315,6 +331,16 @@ def delete(key: Key, expected: int | None) -> CallSpec[Deleted]:
         return Deleted(count, response.result or response.revision, response.node)
 
     return CallSpec(encode(ops.Delete(as_bytes(key), check_expected(expected))), parse)
+
+
+def delete_range(start: Key, end: Key) -> ops.DeleteRange:
+    """Build the deletion of a range. Raise `TypeError` if its end is missing."""
+    if end is OMITTED or end is None:
+        raise TypeError(
+            '`delete_range` needs an `end`; pass end=b"" to delete all keys from `start` onwards, '
+            "or use `delete_prefix` for a prefix and `delete` for one key"
+        )
+    return ops.DeleteRange(as_bytes(start), as_bytes(end))
 
 
 def compact(revision: int | None, keep: int | None) -> CallSpec[int]:
@@ -412,24 +438,28 @@ def change_access(op: ops.Operation) -> CallSpec[bool]:
     return CallSpec(encode(op), raw_result, kind=kind)
 
 
-def grant_prefixes(name: str, read: Prefixes, write: Prefixes) -> list[CallSpec[bool]]:
-    """Build one call per prefix that adds a permission to a user's personal role."""
+def grants(name: str, read: Prefixes, write: Prefixes) -> list[ops.AccessRoleGrant]:
+    """Build the operations that add permissions to a user's personal role."""
     role = personal_role(name)
     return [
-        change_access(ops.AccessRoleGrant(role, prefix, end_of_prefix(prefix), is_write))
+        ops.AccessRoleGrant(role, start, end, is_write)
         for prefixes, is_write in ((read, False), (write, True))
-        for prefix in map(as_bytes, list_prefixes(prefixes))
+        for prefix in list_prefixes(prefixes)
+        for start, end in granted_ranges(as_name(prefix))
     ]
 
 
-def remove_prefixes(name: str, prefixes: Prefixes | None) -> list[CallSpec[bool]]:
-    """Build the calls that remove prefixes from a personal role, or with None, the whole role."""
+def remove_prefixes(name: str, prefixes: Prefixes) -> list[CallSpec[bool]]:
+    """Build the calls that remove prefixes from a personal role, or if OMITTED, the whole role."""
     role = personal_role(name)
-    if prefixes is None:
+    if prefixes is OMITTED:
         return [change_access(ops.AccessUnassign(name, role))]
+    if prefixes is None:
+        raise TypeError("`prefixes` must not be None; omit it to remove all prefixes")
     return [
-        change_access(ops.AccessRoleRemove(role, prefix, end_of_prefix(prefix)))
-        for prefix in map(as_bytes, list_prefixes(prefixes))
+        change_access(ops.AccessRoleRemove(role, start, end))
+        for prefix in list_prefixes(prefixes)
+        for start, end in removed_ranges(as_name(prefix))
     ]
 
 

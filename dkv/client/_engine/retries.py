@@ -37,6 +37,7 @@ from typing import NamedTuple, Protocol
 from dkv._errors import (
     Applied,
     Code,
+    Invalid,
     Rejected,
     RequestError,
     Unavailable,
@@ -44,7 +45,16 @@ from dkv._errors import (
     parse_error,
     request_error,
 )
-from dkv._limits import MIB, MS, NEVER_US, PROGRESS_NOTICE_INTERVAL_US, SECOND
+from dkv._limits import (
+    KIB,
+    MAX_VALUE_BYTES,
+    MIB,
+    MS,
+    NEVER_US,
+    PROGRESS_NOTICE_INTERVAL_US,
+    SECOND,
+    RequestLimits,
+)
 from dkv._protocol import ops
 from dkv._protocol.frames import Reply, pack_message, read_replies
 from dkv._protocol.results import OpenSessionResult
@@ -96,6 +106,10 @@ _MAX_IMMEDIATE_RETRIES = 4
 _AUTH_RETRY_US = 1_000 * MS
 # A group with more reads than this is split among the nodes.
 _READ_SPLIT_THRESHOLD = 16
+# No node accepts a larger request, whatever its settings. It closes the connection instead of
+# responding to a much larger one, which would also delay the client's other calls.
+_MAX_REQUEST_BYTES = RequestLimits(MAX_VALUE_BYTES).request_bytes_max
+_MAX_PACKED_BYTES = _MAX_REQUEST_BYTES + KIB  # An operation's name and flags come on top.
 
 # The errors in a reply, by operation index. The key None holds an error of the entire message.
 _Rejections = dict[int | None, ErrorFields]
@@ -223,6 +237,12 @@ class RetryEngine:
         if group is not None and group.add(call):
             if group.location == QUEUED and call.deadline_us < group.wake_us:
                 self._wake_at(group, call.deadline_us)
+            return
+        # A large call never joins a group, so only this path needs the check.
+        if len(call.packed) > _MAX_PACKED_BYTES:
+            call.done(None, _too_large_error(call))
+            call.done = None
+            call.on_push = None
             return
         group = CallGroup(call.name, call.kind, call.pinned_endpoint)
         self._groups[group] = None
@@ -964,6 +984,14 @@ class RetryEngine:
             self._handle_lost_attempt(group)
         else:
             self._wake_at(group, next_us)
+
+
+def _too_large_error(call: Call) -> Invalid:
+    return Invalid(
+        Code.TOO_LARGE,
+        f"the {call.name} request is too large ({len(call.packed)} bytes; no node accepts more "
+        f"than {_MAX_REQUEST_BYTES}); split the data across several keys and requests",
+    )
 
 
 def _ignore(_response: CallResult | None, _error: RequestError | None) -> None:

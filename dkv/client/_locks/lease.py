@@ -99,4 +99,4 @@ class ContenderLease(AsyncLease):
                 self._start_deleting_key()
 
     def _start_deleting_key(self) -> None:
-        self._cleanups.append(self._start_cleanup(calls.delete(self._key, None)))
+        self._cleanups.append(self._start_cleanup(calls.delete(self._key)))

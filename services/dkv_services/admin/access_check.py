@@ -51,6 +51,8 @@ COMMAND_SPECS = {
     ),
     "copy": CommandSpec("PREFIX TO", lambda prefix, to: [ops.Copy(prefix, to)]),
     "move": CommandSpec("PREFIX TO", lambda prefix, to: [ops.Copy(prefix, to, move=True)]),
+    "copy --single-key": CommandSpec("KEY TO", lambda key, to: [ops.Get(key), ops.Put(to, b"")]),
+    "move --single-key": CommandSpec("KEY TO", lambda key, to: [ops.Delete(key), ops.Put(to, b"")]),
     "lock": CommandSpec("LOCK", _build_lock_operations),
     "elect": CommandSpec("ELECTION", _build_lock_operations),
 }
@@ -98,7 +100,7 @@ def check_access(
     caller = Caller(name, certificate_role, INT_MAX)
     roles: set[str] = set()
     for operation in operations:
-        if denial := rules.check(caller, operation):
-            return AccessDecision(denial_reason=denial.message())
+        if reason := rules.denial_reason(caller, operation):
+            return AccessDecision(denial_reason=reason)
         roles.update(rules.allowing_roles(caller, operation))
     return AccessDecision(tuple(sorted(roles)))

@@ -5,11 +5,12 @@ from pathlib import Path
 from typing import Any
 
 from dkv._errors import Misconfigured
-from dkv._protocol.ranges import end_of_prefix
+from dkv._prefixes import granted_ranges
 from dkv._security.files import file_stem
 from dkv.client import AccessList, RangePermission, User
 from dkv.client._config.caller_identity import load_caller_identity, read_signed_certificate
 from dkv_actors.core.kv.access import ADMIN, BACKUP, BUILT_IN_ROLES, NO_RULES, format_range
+from dkv_actors.core.kv.access.advice import KeyAccess
 
 
 def find_user(rules: AccessList, name: str) -> User | None:
@@ -51,13 +52,12 @@ def describe_role(rules: AccessList, role: str) -> list[str]:
 
 
 def find_wider_roles(rules: AccessList, name: str, prefix: bytes, write: bool) -> list[str]:
-    """Return the user's built-in roles, and those that include and exceed a prefix permission."""
-    end = end_of_prefix(prefix)
+    """Return the user's built-in roles, and those that include and exceed part of a grant."""
 
     def is_wider(row: RangePermission) -> bool:
-        is_covering = row.start <= prefix and (not row.end or b"" < end <= row.end)
-        is_same = (row.start, row.end, row.write) == (prefix, end, write)
-        return is_covering and row.write >= write and not is_same
+        held = KeyAccess(row.start, row.end, row.write)
+        granted = (KeyAccess(start, end, write) for start, end in granted_ranges(prefix))
+        return any(held.includes(access) and held != access for access in granted)
 
     return [
         role

@@ -112,7 +112,7 @@ def test_job_is_found_behind_several_pages_of_delayed_jobs(app: ClientProcess) -
 
 
 def test_cache_follows_the_largest_keys_and_revisions(app: ClientProcess) -> None:
-    prefix = "c" * (MAX_KEY_BYTES - 3)
+    prefix = "c" * (MAX_KEY_BYTES - 4) + "/"
     for key in ("big", "fat"):
         app.run(app.kv.put(prefix + key, LARGEST_VALUE))
     cache = app.run(AsyncCache(app.kv, prefix).start())

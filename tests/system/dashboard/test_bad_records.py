@@ -11,6 +11,7 @@ pytest.importorskip("playwright", reason="playwright is not installed")
 
 from playwright.sync_api import Browser, Page, Route, expect
 
+from dkv import RawPrefix
 from dkv._limits import INT_MAX, MAX_LEASE_ID, MAX_LEASE_TTL_MS
 from dkv._protocol import ops
 from dkv.client import Client
@@ -41,7 +42,7 @@ def kv(cluster: Cluster) -> Iterator[Client]:
         kv.access.revoke("forever", serial=INT_MAX - 1, until=INT_MAX)
         kv.access.revoke("laptop", serial=10**12, until=INT_MAX)
         kv.access.role_grant("@constructor", b"\xff", b"\xff" * 4_097)
-        kv.access.grant("web", read=["good"])
+        kv.access.grant("web", read=[RawPrefix("good")])
         kv.execute(ops.LeaseGrant(MAX_LEASE_ID, MAX_LEASE_TTL_MS))
         for name in (b"\xff\0", b"\xff" * (4_096 - len(LOCK_SUFFIX))):
             kv.execute(ops.Put(name + LOCK_SUFFIX, b"\xed\xa0\x80", lease=MAX_LEASE_ID))

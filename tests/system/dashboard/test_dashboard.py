@@ -19,6 +19,7 @@ pytest.importorskip("axe_core_python", reason="axe-core-python is not installed"
 
 from playwright.sync_api import Browser, Locator, Page, expect
 
+from dkv import RawPrefix
 from tests.support.dashboard.accessibility import find_violations
 from tests.support.dashboard.browser import (
     assert_no_console_errors,
@@ -224,7 +225,7 @@ def test_roles_and_revocations_update_live_and_are_escaped(page: Page, cluster: 
     role_cells = page.locator("#roles td")
     show_view(page, "#cluster?all=1")
     with cluster.client() as kv:
-        kv.access.grant("app", read=[malicious_prefix], write=["k" * 1_000, b"\xff"])
+        kv.access.grant("app", read=[malicious_prefix], write=["k" * 1_000, RawPrefix(b"\xff")])
         kv.access.revoke("attacker", serial=1_700_000_000_000, until=2**40, public_key=b"k" * 32)
         expect(role_cells).to_contain_text(
             ["app", "read", "onerror=alert(1)>\\u202e\\n", "admin, "]

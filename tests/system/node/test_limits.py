@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from dkv import RawPrefix
 from dkv._limits import MAX_VALUE_BYTES
 from dkv.client import Do, Invalid
 from tests.support.processes.admin_shell import AdminShell
@@ -51,7 +52,7 @@ def test_largest_value_works_after_rolling_restart(tmp_path: Path) -> None:
                 event = watch.next(kv.timeout)
                 assert event is not None
                 assert event.value == LARGEST_VALUE
-            assert kv.txn([], [Do.copy("k", "l"), Do.get("k")]).succeeded
+            assert kv.txn([], [Do.copy(RawPrefix("k"), RawPrefix("l")), Do.get("k")]).succeeded
             # Write enough entries to trim the log, so that a new member needs a snapshot.
             for _ in range(40):
                 kv.put("small", "v")

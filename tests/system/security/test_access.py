@@ -242,8 +242,8 @@ def test_access_test_predicts_result_of_command(ctl: InProcessCtl, name: str) ->
             ("list NAME/%s", "", False),
             ("put NAME/%sk", " 1", True),
             ("add NAME/%sk", "", True),
-            ("copy NAME/%sk NAME/w/copy", "", False),
-            ("move NAME/%sk NAME/w/moved", "", True),
+            ("copy NAME/%sk NAME/w/copy --single-key", "", False),
+            ("move NAME/%sk NAME/w/moved --single-key", "", True),
             ("delete NAME/%s --prefix", " --yes", True),
         ):
             is_allowed = can_write if is_write else can_read

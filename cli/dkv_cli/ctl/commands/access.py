@@ -6,7 +6,7 @@ from msgspec.structs import asdict, replace
 from dkv._errors import after_change
 from dkv._host.text import quote_key
 from dkv._ids import personal_role
-from dkv._protocol.ranges import end_of_prefix
+from dkv._prefixes import is_bare, removed_ranges
 from dkv._security.certificate import CLIENT_ROLES
 from dkv.client import AccessList, RangePermission, Revocation, User
 from dkv.client._config.caller_identity import load_caller_identity
@@ -22,6 +22,7 @@ from dkv_cli.ctl.commands.access_shared import (
 )
 from dkv_cli.ctl.commands.access_users import user_group
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
+from dkv_cli.ctl.raw_prefix import as_name, raw_prefix_option
 from dkv_cli.entry_point import LazyCommand
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows
@@ -83,22 +84,33 @@ access.add_command(
 @name_argument
 @_read_option
 @_write_option
+@raw_prefix_option
 @click.pass_obj
-def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefixes) -> None:
+def grant(
+    global_options: GlobalOptions, name: str, read: Prefixes, write: Prefixes, raw_prefix: bool
+) -> None:
     """Grant NAME read or write access to key prefixes.
 
-    Adds permissions to the personal role @NAME, and creates the user if necessary. A prefix should
-    usually end with a slash, because apps/web also matches apps/webshop. The empty prefix ''
-    matches all keys.
+    Adds permissions to the personal role @NAME, and creates the user if necessary. A PREFIX that
+    ends in a letter, a digit or a character outside ASCII stands for that key and its folder:
+    apps/web grants apps/web and apps/web/, but not apps/webshop. The empty prefix '' matches all
+    keys.
     """
     if not read and not write:
         raise click.UsageError("specify --read PREFIX or --write PREFIX")
+    read = tuple(as_name(prefix, raw_prefix) for prefix in read)
+    write = tuple(as_name(prefix, raw_prefix) for prefix in write)
     with global_options.client() as client:
         before = client.access.rules(consistency="linearizable")
         changed = client.access.grant(name, read=read, write=write)
         with after_change("granting the prefixes" if changed else ""):
             after = client.access.rules(consistency="linearizable")
     print_user_access(global_options, after, name, changed)
+    for bare_name in filter(is_bare, dict.fromkeys((*read, *write))):
+        print_note(
+            f"Took {quote_key(bare_name)} as that key and the folder "
+            f"{quote_key(bare_name + b'/')}. For every key that begins like that, add --raw-prefix."
+        )
     wider_roles = {
         role
         for prefix in (*read, *write)
@@ -118,17 +130,22 @@ def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefi
 @access.command()
 @name_argument
 @click.argument("prefixes", metavar="[PREFIX]…", type=BYTES, nargs=-1)
+@raw_prefix_option
 @click.pass_obj
-def remove(global_options: GlobalOptions, name: str, prefixes: Prefixes) -> None:
+def remove(global_options: GlobalOptions, name: str, prefixes: Prefixes, raw_prefix: bool) -> None:
     """Remove some or all prefixes that were granted to NAME.
 
     Without PREFIX, removes the whole personal role @NAME. NAME keeps its other roles, and the
     command prints what they permit. If any PREFIX was not granted, or nothing was, the command
     removes nothing and exits with code 3.
+
+    A PREFIX such as apps/web removes that key, the folder apps/web/ and the raw prefix apps/web.
+    With --raw-prefix, it removes only the last.
     """
+    prefixes = tuple(as_name(prefix, raw_prefix) for prefix in prefixes)
     with global_options.client() as client:
         _require_granted(read_all_rules(client, "removing permissions"), name, prefixes)
-        changed = client.access.remove(name, prefixes or None)
+        changed = client.access.remove(name, prefixes) if prefixes else client.access.remove(name)
         with after_change("removing the prefixes" if changed else ""):
             rules = client.access.rules(consistency="linearizable")
     print_user_access(global_options, rules, name, changed)
@@ -137,7 +154,7 @@ def remove(global_options: GlobalOptions, name: str, prefixes: Prefixes) -> None
 
 def _require_granted(rules: AccessList, name: str, prefixes: Prefixes) -> None:
     granted = {(row.start, row.end) for row in role_permissions(rules, personal_role(name))}
-    missing = [prefix for prefix in prefixes if (prefix, end_of_prefix(prefix)) not in granted]
+    missing = [prefix for prefix in prefixes if granted.isdisjoint(removed_ranges(prefix))]
     if missing or not granted:
         subject = ", ".join(map(quote_key, missing)) or "any prefix"
         raise CommandError(
@@ -257,6 +274,7 @@ def _build_row(
 )
 @click.argument("keys", metavar="KEY…", type=BYTES, nargs=-1, required=True)
 @click.option("--prefix", is_flag=True, help="Treat KEY as a prefix (delete and watch only).")
+@click.option("--single-key", is_flag=True, help="Treat KEY as one key (copy and move only).")
 @click.option(
     "--certificate-role",
     type=click.Choice(CLIENT_ROLES),
@@ -275,6 +293,7 @@ def simulate_command(
     command: str,
     keys: Prefixes,
     prefix: bool,
+    single_key: bool,
     certificate_role: str | None,
     renewed: bool,
 ) -> None:
@@ -292,8 +311,12 @@ def simulate_command(
     """
     if prefix:
         command += " --prefix"
+    if single_key:
+        command += " --single-key"
     if command not in COMMAND_SPECS:
-        raise click.UsageError("--prefix can only be used with delete and watch")
+        raise click.UsageError(
+            "--prefix can only be used with delete and watch, and --single-key with copy and move"
+        )
     spec = COMMAND_SPECS[command]
     if len(keys) != len(spec.usage.split()):
         raise click.UsageError(

@@ -1,56 +1,129 @@
-"""`dkvctl copy` and `move`: atomically copy or rename all keys under a prefix."""
+"""`dkvctl copy` and `move`: atomically copy or rename all keys under a prefix, or one key."""
+
+from collections.abc import Callable, Sequence
 
 import click
 
+from dkv._host.text import quote_key
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.ctl.raw_prefix import as_name, raw_prefix_option, refuse_bare_name
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import KEY
+from dkv_cli.prompts import confirm
 from dkv_services.formatting.text import escape, format_count
+
+_MAX_SHOWN_KEYS = 3
+
+_single_key_option = click.option(
+    "--single-key", is_flag=True, help="Take PREFIX and TO as the names of single keys."
+)
 
 
 @click.command(cls=CtlCommand)
 @click.argument("prefix", type=KEY)
 @click.argument("to", type=KEY)
+@_single_key_option
+@raw_prefix_option
 @click.pass_obj
-def copy(global_options: GlobalOptions, prefix: bytes, to: bytes) -> None:
+def copy(
+    global_options: GlobalOptions, prefix: bytes, to: bytes, single_key: bool, raw_prefix: bool
+) -> None:
     """Atomically copy all keys under PREFIX to the prefix TO.
 
     Existing keys are overwritten, but nothing is copied if any of them is attached to a lease. The
     copies have no lease. The limit is 4,096 keys and 1 MiB of values.
+
+    \b
+    Examples:
+      dkvctl copy config/ staging/
+      dkvctl copy --single-key db/host db/old-host
     """
-    _copy(global_options, prefix, to, delete_source=False)
+    _copy(global_options, prefix, to, single_key=single_key, raw_prefix=raw_prefix)
 
 
 @click.command(cls=CtlCommand)
 @click.argument("prefix", type=KEY)
 @click.argument("to", type=KEY)
+@_single_key_option
+@raw_prefix_option
+@click.option("--yes", is_flag=True, help="Overwrite existing keys without asking.")
 @click.pass_obj
-def move(global_options: GlobalOptions, prefix: bytes, to: bytes) -> None:
+def move(
+    global_options: GlobalOptions,
+    prefix: bytes,
+    to: bytes,
+    single_key: bool,
+    raw_prefix: bool,
+    yes: bool,
+) -> None:
     """Atomically move all keys under PREFIX to the prefix TO.
 
-    Existing keys are overwritten, but nothing is moved if that would detach any of them from its
-    lease. Moved keys keep their leases. The limit is 2,048 keys and 1 MiB of values.
+    Asks before it overwrites existing keys. Nothing is moved, and the exit code is 4, if one of
+    them appears or changes in the meantime, or would be detached from its lease. Moved keys keep
+    their leases. The limit is 2,048 keys and 1 MiB of values.
+
+    \b
+    Examples:
+      dkvctl move staging/ config/
+      dkvctl move --single-key db/host db/server
     """
-    _copy(global_options, prefix, to, delete_source=True)
+    _copy(
+        global_options,
+        prefix,
+        to,
+        single_key=single_key,
+        raw_prefix=raw_prefix,
+        delete_source=True,
+        on_overwrite=None if yes else _confirm_overwrite,
+    )
 
 
-def _copy(global_options: GlobalOptions, prefix: bytes, to: bytes, *, delete_source: bool) -> None:
+def _confirm_overwrite(keys: Sequence[bytes]) -> None:
+    shown = ", ".join(map(quote_key, keys[:_MAX_SHOWN_KEYS]))
+    if len(keys) > _MAX_SHOWN_KEYS:
+        shown += ", …"
+    question = f"Overwrite {format_count(len(keys), 'key')} ({shown})?"
+    confirm(question, "cancelled; nothing was moved")
+
+
+def _copy(
+    global_options: GlobalOptions,
+    prefix: bytes,
+    to: bytes,
+    *,
+    single_key: bool,
+    raw_prefix: bool,
+    delete_source: bool = False,
+    on_overwrite: Callable[[Sequence[bytes]], None] | None = None,
+) -> None:
+    if not single_key:
+        _check_prefixes(prefix, to, raw_prefix)
+    elif raw_prefix:
+        raise click.UsageError("--single-key cannot be used with --raw-prefix")
+    with global_options.client() as client:
+        count = client.copy(
+            as_name(prefix, raw_prefix),
+            as_name(to, raw_prefix),
+            move=delete_source,
+            single_key=single_key,
+            on_overwrite=on_overwrite,
+        )
+    if not count:
+        name = f'"{escape(prefix)}"'
+        message = f"key {name} not found" if single_key else f"no keys found with prefix {name}"
+        raise CommandError(message, Exit.NOT_FOUND)
+    verb = "moved" if delete_source else "copied"
+    print_result(
+        global_options.output_format, {verb: count}, f"{verb} {format_count(count, 'key')}"
+    )
+
+
+def _check_prefixes(prefix: bytes, to: bytes, raw_prefix: bool) -> None:
+    for name in (prefix, to):
+        refuse_bare_name(name, raw_prefix, "For one key, add --single-key.")
     if prefix.startswith(to) or to.startswith(prefix):
         raise click.UsageError(
             f'prefixes "{escape(prefix)}" and "{escape(to)}" overlap; use prefixes where neither '
             "starts with the other, such as conf/ and conf-old/"
         )
-    if prefix.endswith(b"/") and to[-1:].isalnum():
-        raise click.UsageError(
-            f'source prefix "{escape(prefix)}" has a trailing slash but the destination does not; '
-            f'did you mean "{escape(to)}/"?'
-        )
-    with global_options.client() as client:
-        count = client.copy(prefix, to, move=delete_source)
-    if not count:
-        raise CommandError(f'no keys found with prefix "{escape(prefix)}"', Exit.NOT_FOUND)
-    verb = "moved" if delete_source else "copied"
-    print_result(
-        global_options.output_format, {verb: count}, f"{verb} {format_count(count, 'key')}"
-    )

@@ -9,6 +9,7 @@ import click
 from dkv._errors import before_write
 from dkv.client import Client, Item
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.ctl.raw_prefix import as_name, raw_prefix_option, refuse_bare_name
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows
 from dkv_cli.parameter_types import BYTES, COUNT, KEY, REVISION
@@ -103,7 +104,10 @@ def _format_difference(old: Item | None, new: Item | None) -> str:
 @click.command(cls=CtlCommand)
 @click.argument("key", type=BYTES)
 @click.argument("revision", type=REVISION)
-@click.option("--prefix", is_flag=True, help="Revert all keys that start with KEY.")
+@click.option(
+    "--prefix", is_flag=True, help="Revert all keys under the prefix KEY, such as config/."
+)
+@raw_prefix_option
 @click.option("--dry-run", is_flag=True, help="Show the changes without applying them.")
 @click.option(
     "--yes",
@@ -113,7 +117,13 @@ def _format_difference(old: Item | None, new: Item | None) -> str:
 )
 @click.pass_obj
 def revert(
-    global_options: GlobalOptions, key: bytes, revision: int, prefix: bool, dry_run: bool, yes: bool
+    global_options: GlobalOptions,
+    key: bytes,
+    revision: int,
+    prefix: bool,
+    raw_prefix: bool,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
     """Restore KEY to its state at REVISION, using a new put or delete.
 
@@ -121,7 +131,11 @@ def revert(
     lease are skipped, and the rest are reverted in atomic batches of up to 128. Exits with code 4
     if a key is modified concurrently, or if KEY would be detached from its current lease.
     """
-    if not key and not prefix:
+    if prefix:
+        refuse_bare_name(key, raw_prefix, "For one key, omit --prefix.")
+    elif raw_prefix:
+        raise click.UsageError("--raw-prefix requires --prefix")
+    elif not key:
         raise click.UsageError("KEY must not be empty; to revert all keys, add --prefix")
     with global_options.client() as client:
         plan_revert = plan_prefix_revert if prefix else plan_key_revert
@@ -146,7 +160,7 @@ def revert(
                     f"{revision}?"
                 )
                 confirm(question, "cancelled; nothing was reverted")
-            _revert_prefix(global_options.output_format, client, key, revision)
+            _revert_prefix(global_options.output_format, client, as_name(key, raw_prefix), revision)
         else:
             _revert_key(global_options.output_format, client, key, revision, changes[0].target)
 

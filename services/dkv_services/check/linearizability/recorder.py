@@ -84,11 +84,11 @@ class _BaseRecorder:
     def _put(self, key: bytes, value: bytes, expected: int | None) -> _PendingOperation:
         op = "put" if expected is None else "cap"  # "cap": compare the revision, then put.
         operation = self._new_operation(op, key, value=value, expected=expected)
-        return _PendingOperation(operation, calls.put(key, value, expected))
+        return _PendingOperation(operation, calls.put(key, value, _as_argument(expected)))
 
     def _delete(self, key: bytes, expected: int | None) -> _PendingOperation:
         operation = self._new_operation("delete", key, expected=expected)
-        return _PendingOperation(operation, calls.delete(key, expected))
+        return _PendingOperation(operation, calls.delete(key, _as_argument(expected)))
 
     @contextmanager
     def _recording(self, attempt: _PendingOperation) -> Iterator[None]:
@@ -163,3 +163,7 @@ def merge_histories(*recorders: _BaseRecorder) -> Iterator[RecordedOp]:
             (op for recorder in recorders for op in recorder.history), key=lambda op: op.call_time
         )
     )
+
+
+def _as_argument(expected: int | None) -> int:
+    return calls.OMITTED if expected is None else expected

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 from click.testing import CliRunner
 
-from dkv.client import Client, Denied, Do, If
+from dkv.client import Client, Denied, Do, If, RawPrefix
 from dkv.recipes import ScheduledTask, Semaphore, WorkQueue
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.main import cli
@@ -18,38 +18,78 @@ def start_task(kv: Client) -> None:
         pass
 
 
-# Each call, and the access that it needs.
+def watch(kv: Client, prefix: str) -> None:
+    with kv.watch(prefix=prefix):
+        pass
+
+
+# Each call, and the arguments of the `dkvctl access` commands that it needs.
 CALLS: dict[str, tuple[Callable[[Client], object], str]] = {
-    "put": (lambda kv: kv.put("a/k", ""), "--write a/k"),
-    "get": (lambda kv: kv.get("a/k"), "--read a/k"),
-    "update": (lambda kv: kv.update("a/k", lambda _old: ""), "--write a/k"),
-    "revert": (lambda kv: kv.revert("a/k", 2), "--write a/k"),
-    "revert prefix": (lambda kv: kv.revert_prefix("a/", 2), "--write a/"),
+    "put": (lambda kv: kv.put("a/k", ""), "grant web --write a/k"),
+    "get": (lambda kv: kv.get("a/k"), "grant web --read a/k"),
+    "key with a space": (lambda kv: kv.get("my app/é"), "grant web --read 'my app/é'"),
+    "key like a prefix": (lambda kv: kv.get("a/k-"), "role grant -- @web a/k-"),
+    "list": (lambda kv: kv.page("a/"), "grant web --read a/"),
+    "list all": (lambda kv: kv.page(""), "grant web --read ''"),
+    "list bare name": (lambda kv: kv.page("a/k"), "grant web --read a/k --raw-prefix"),
+    "watch bare name": (lambda kv: watch(kv, "a/k"), "grant web --read a/k --raw-prefix"),
+    "delete bare name": (lambda kv: kv.delete_prefix("a"), "grant web --write a --raw-prefix"),
+    "list range": (lambda kv: kv.page(start="-a", end="c"), "role grant -- @web -a c"),
+    "delete range": (lambda kv: kv.delete_range("x", b""), "role grant --write -- @web x ''"),
+    "update": (lambda kv: kv.update("a/k", lambda _old: ""), "grant web --write a/k"),
+    "update key like a prefix": (
+        lambda kv: kv.update("a/k-", lambda _old: ""),
+        "role grant --write -- @web a/k-",
+    ),
+    "revert": (lambda kv: kv.revert("a/k", 2), "grant web --write a/k"),
+    "revert prefix": (lambda kv: kv.revert_prefix("a/", 2), "grant web --write a/"),
     "txn": (
         lambda kv: kv.txn([If.version("a/k") > 0], [Do.get("a/k"), Do.put("a/k", "")]),
-        "--write a/k",
+        "grant web --write a/k",
     ),
-    "copy": (lambda kv: kv.copy("a/", "own/"), "--read a/"),
-    "move": (lambda kv: kv.copy("a/", "own/", move=True), "--write a/"),
-    "lock": (lambda kv: kv.lock("a/lock").acquire(), "--write a/lock/"),
-    "semaphore": (lambda kv: Semaphore(kv, "a", limit=2).acquire(), "--write a/"),
-    "queue": (lambda kv: WorkQueue(kv, "a").put("job"), "--write a/"),
-    "scheduled task": (start_task, "--write a/task"),
+    "txn of several keys": (
+        lambda kv: kv.txn([If.exists("b")], [Do.put("a/k", ""), Do.list("c")], [Do.get("own/k")]),
+        "grant web --read b --write a/k; grant web --read c --raw-prefix",
+    ),
+    "copy": (lambda kv: kv.copy("a/", "own/"), "grant web --read a/"),
+    "copy to": (lambda kv: kv.copy("own/", "a/"), "grant web --write a/"),
+    "copy in txn": (
+        lambda kv: kv.txn(then=[Do.copy(RawPrefix("a"), "b/")]),
+        "grant web --write b/; grant web --read a --raw-prefix",
+    ),
+    "move": (lambda kv: kv.copy("a/", "own/", move=True), "grant web --write a/"),
+    "move key": (
+        lambda kv: kv.copy("a/k", "own/k", move=True, single_key=True),
+        "grant web --write a/k",
+    ),
+    "lock": (lambda kv: kv.lock("a/lock").acquire(), "grant web --write a/lock/"),
+    "semaphore": (lambda kv: Semaphore(kv, "a", limit=2).acquire(), "grant web --write a/"),
+    "queue": (lambda kv: WorkQueue(kv, "a").put("job"), "grant web --write a/"),
+    "scheduled task": (start_task, "grant web --write a/task"),
 }
 
 
 @pytest.mark.parametrize("name", CALLS)
 def test_following_the_hint_permits_the_call(name: str) -> None:
-    call, access = CALLS[name]
+    call, expected_commands = CALLS[name]
     with MemoryCluster() as cluster:
-        for value in "12":
-            cluster.client(timeout=30).put("a/k", value)
+        for key, value in (("a/k", "1"), ("a/k", "2"), ("own/k", "3")):
+            cluster.client(timeout=30).put(key, value)
         web = cluster.client(name="web", write=["own/"], timeout=30)
         with pytest.raises(Denied) as caught:
             call(web)
-        (command,) = re.findall("`dkvctl (.*)`", str(caught.value))
-        assert command == f"access grant web {access}"
+        commands = re.findall("`dkvctl access ([^`]*)`", str(caught.value))
+        assert "; ".join(commands) == expected_commands
         options = ["--insecure", f"--endpoint={cluster.endpoint}", "--timeout=30s"]
-        result = CliRunner().invoke(cli, [*options, *shlex.split(command)])
-        assert result.exit_code == 0, result.output
+        for command in commands:
+            result = CliRunner().invoke(cli, [*options, "access", *shlex.split(command)])
+            assert result.exit_code == 0, result.output
         call(web)
+
+
+def test_hint_for_many_keys_says_that_it_is_incomplete() -> None:
+    with MemoryCluster() as cluster:
+        web = cluster.client(name="web", write=["own/"], timeout=30)
+        with pytest.raises(Denied, match="allow part of it") as caught:
+            web.txn(then=[Do.put(f"k{number}", "") for number in range(100)])
+    assert str(caught.value).count("--write") == 16

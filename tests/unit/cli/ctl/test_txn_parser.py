@@ -44,7 +44,7 @@ def test_parse_compare(text: bytes, expected: Compare) -> None:
         (b"put --lease=1 -- k --x", Do.put("k", "--x", lease=1)),
         (b"del --prefix a", Do.delete_prefix("a")),
         (b"add n -5", Do.add("n", -5)),
-        (b"move a b", Do.copy("a", "b", move=True)),
+        (b"move a/ b/", Do.copy("a/", "b/", move=True)),
         (b"revoke 1f", Do.lease_revoke(31)),
     ],
 )

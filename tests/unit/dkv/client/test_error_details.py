@@ -47,7 +47,12 @@ def test_rejected_write(
 
 @pytest.mark.parametrize(
     ("key", "prefix"),
-    [("db/host", "db/host"), ("$(reboot)", "PREFIX"), ("id/666dfa81380c8814",) * 2],
+    [
+        ("db/host", "db/host"),
+        ("$(reboot) now", "'$(reboot) now'"),
+        ("`reboot` now", "KEY"),
+        ("id/666dfa81380c8814",) * 2,
+    ],
 )
 def test_denial_suggests_a_safe_command(store: MemoryCluster, key: str, prefix: str) -> None:
     with pytest.raises(Denied) as caught:

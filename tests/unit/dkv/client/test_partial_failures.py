@@ -47,7 +47,7 @@ def test_delete_that_has_changed_nothing_is_rejected() -> None:
 def revert_two_keys(kv: Client) -> None:
     changes = [Difference(None, Mock(Item, key=key, lease=0)) for key in (b"a1", b"a2")]
     with patch.object(kv, "_diff", return_value=changes), patch("dkv.client._txn.revert"):
-        kv.revert_prefix("a", 1)
+        kv.revert_prefix("a/", 1)
 
 
 @pytest.mark.parametrize(
@@ -64,13 +64,13 @@ def test_revert_that_has_changed_nothing_is_rejected() -> None:
 
 def test_removal_reports_its_earlier_prefixes() -> None:
     error = failure_of(lambda kv: kv.access.remove("app", ["a", "b"]), True, DISK_LOW)
-    assert_partial(error, Code.DISK_LOW, "removing 1 of the prefixes")
+    assert_partial(error, Code.DISK_LOW, "removing 1 of the permissions")
 
 
 def test_grant_reports_the_prefixes_that_it_has_granted() -> None:
     with MemoryCluster() as cluster, pytest.raises(RequestError) as caught:
-        cluster.client().access.grant("app", read=["a" * 100_000, "b"])
-    assert_partial(caught.value, caught.value.code, "granting 1 of 2 prefixes")
+        cluster.client().access.grant("app", read=["a/" * 50_000, "b/"])
+    assert_partial(caught.value, caught.value.code, "granting 1 of 2 permissions")
 
 
 def test_rejected_grant_does_not_hide_an_uncertain_one() -> None:
@@ -79,7 +79,7 @@ def test_rejected_grant_does_not_hide_an_uncertain_one() -> None:
     async def grant() -> None:
         async with AsyncClient("n1:3000", insecure=True) as kv:
             with patch.object(kv, "_call", side_effect=[DISK_LOW, timeout]):
-                await kv.access.grant("app", read=["a", "b"])
+                await kv.access.grant("app", read=["a/", "b/"])
 
     with pytest.raises(Uncertain):
         asyncio.run(grant())

@@ -11,7 +11,7 @@ import pytest
 from msgspec import Struct, structs
 
 import dkv.client
-from dkv import AsyncClient, Client, ConditionFailed, Do, If
+from dkv import DELETE, AsyncClient, Client, ConditionFailed, Do, If, RawPrefix
 from dkv._protocol.access import AccessList
 from dkv.testing import MemoryCluster
 
@@ -123,8 +123,9 @@ def test_watch_continues_from_the_store_revision_of_any_last_event(kv: Client) -
         lambda kv, key: kv.page(key, count_only=True),
         lambda kv, key: kv.count(key),
         lambda kv, key: kv.space(key),
-        lambda kv, key: kv.copy(key, "copy"),
-        lambda kv, key: kv.update(key, lambda _value: None),
+        lambda kv, key: kv.copy(RawPrefix(key), "copy/"),
+        lambda kv, key: kv.copy(key, "copy", single_key=True),
+        lambda kv, key: kv.update(key, lambda _value: DELETE),
         lambda kv, key: kv.txn([If.exists(key)]),
         lambda kv, key: kv.txn(then=[Do.delete(key)]).results[0],
         lambda kv, key: kv.txn(then=[Do.list(key)]).results[0],

@@ -48,7 +48,7 @@ def load_log(cluster: MemoryCluster) -> ClusterModel:
 
 
 def test_only_admin_sees_rules_of_other_principals(cluster: MemoryCluster) -> None:
-    cluster.client(name="web", write=[b"\xff"])
+    cluster.client(name="web", write=[b"\xff/"])
     cluster.client(name="idle", read=["idle/"])
     cluster.revoke("idle")
     admin_tables = read_tables(cluster)

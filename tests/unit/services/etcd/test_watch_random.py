@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
-from dkv.client import Do
+from dkv.client import Do, RawPrefix
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from tests.support.etcd.messages import MessageDict
 from tests.support.etcd.watch_streams import WatchFixture, with_watch_port
@@ -68,7 +68,7 @@ class Store:
     async def toggle_grant(self) -> None:
         prefix = self.rng.choice([*self.revoked_at, *self.revoked_at, *PREFIXES[1:]])
         if self.revoked_at.pop(prefix, 0):
-            await self.port.kv.access.grant("app", read=prefix)
+            await self.port.kv.access.grant("app", read=RawPrefix(prefix))
         else:
             self.revoked_at[prefix] = self.revision
             self.ever_revoked.add(prefix)

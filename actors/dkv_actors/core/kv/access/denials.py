@@ -1,19 +1,15 @@
 """The reasons why an operation is denied, and their messages."""
 
-import re
+from collections.abc import Iterable
 from typing import NamedTuple
 
-from dkv._host.text import MAX_SHOWN_KEY_BYTES, quote_key
+from dkv._host.text import quote_key
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.txn import TARGETS
+from dkv_actors.core.kv.access.advice import KeyAccess, advise
 from dkv_actors.core.kv.access.roles import ADMIN, BACKUP
 from dkv_actors.core.messages.payloads import Caller, Credential
 
-_SHELL_SAFE = re.compile(rb"[\w./:-]+")
-# A lock's key ends with a lease ID, so granting that key would not help the next attempt.
-_LEASE_ID = re.compile(r"(?<=/)[0-9a-f]{12,16}\Z")
-# A recipe uses several prefixes under its name, so granting one would only lead to the next denial.
-_RECIPE_SUBPREFIX = re.compile(rb"(?<=/)\.(?:semaphore|rwlock|jobs|claims|attempts|workers)/")
 # Client libraries open a session before their first write, unknown to the user.
 _ACTIONS = {"open_session": "writing", **dict.fromkeys(TARGETS, "a transaction condition")}
 
@@ -87,24 +83,23 @@ class MissingPermission(NamedTuple):
     write: bool
     keys: tuple[bytes, bytes] | None
 
-    def message(self) -> str:
-        """Explain the denial to the client."""
-        keys = "any key" if self.keys is None else format_range(*self.keys)
-        prefix = "PREFIX" if self.keys is None else _suggest_prefix(*self.keys)
-        if self.write:
-            prefix = _LEASE_ID.sub("", prefix)
+    def message(self, missing: Iterable[KeyAccess] | None = None) -> str:
+        """Explain the denial to the client.
+
+        Args:
+            missing: All access that the request lacks, if that may be more than `keys`.
+        """
+        if self.keys is None:
+            keys = "any key"
+            advice = f"An admin can allow it with `dkvctl access grant {self.name} --write PREFIX`"
+        else:
+            keys = format_range(*self.keys)
+            advice = advise(self.name, missing or [KeyAccess(*self.keys, self.write)])
         access = "write" if self.write else "read"
         operation = _ACTIONS.get(self.operation, self.operation)
-        goal = "it"
-        option = f"--{access} {prefix}"
-        if self.keys is not None and (match := _RECIPE_SUBPREFIX.search(self.keys[0])):
-            recipe_prefix = self.keys[0][: match.start()]
-            goal = "full use of this lock or queue"
-            option = f"--write {_suggest_prefix(recipe_prefix, end_of_prefix(recipe_prefix))}"
         return (
             f"permission denied: {self.name} has no {access} access to {keys} (required for "
-            f"{operation}; current roles: {self.role_summary}). An admin can allow {goal} with "
-            f"`dkvctl access grant {self.name} {option}`"
+            f"{operation}; current roles: {self.role_summary}). {advice}"
         )
 
 
@@ -120,14 +115,3 @@ def format_range(start: bytes, end: bytes) -> str:
     if end == start + b"\0":
         return quote_key(start)
     return f"the keys from {quote_key(start)} " + (f"to {quote_key(end)}" if end else "onwards")
-
-
-def _suggest_prefix(start: bytes, end: bytes) -> str:
-    """Return a prefix that covers the range, or a placeholder.
-
-    An admin may paste the result into a shell, so it must not contain any special character.
-    """
-    is_key_or_prefix = end in (start + b"\0", end_of_prefix(start))
-    if is_key_or_prefix and len(start) <= MAX_SHOWN_KEY_BYTES and _SHELL_SAFE.fullmatch(start):
-        return start.decode()
-    return "PREFIX"

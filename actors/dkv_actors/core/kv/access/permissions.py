@@ -6,7 +6,7 @@ range, a prefix or a lease. The permissions that it needs follow from the scopes
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from itertools import islice
 from typing import Any
@@ -16,6 +16,7 @@ from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.schema import BuiltInRole, Operation, OperationKind, Scope
 from dkv._protocol.txn import TxnBody, TxnCompare
+from dkv_actors.core.kv.access.advice import KeyAccess
 from dkv_actors.core.kv.access.denials import Denial, ForeignLease, MissingPermission, MissingRole
 from dkv_actors.core.kv.access.roles import ADMIN, BACKUP, Roles
 
@@ -114,6 +115,11 @@ class Permissions:
         # This comes last, because a denial that names the keys is more helpful.
         return self.check_kind(name, kind) if kind.name in self.denied_operations else None
 
+    def missing(self, op: Operation | TxnBody) -> Iterator[KeyAccess]:
+        """Yield all access to keys that an operation lacks. `check` stops at the first."""
+        for part in op.parts() if isinstance(op, TxnBody) else (op,):
+            yield from (access for access in _needed_access(part) if not self.covers(*access))
+
     def _check_txn(
         self, name: str, txn: TxnBody, may_use_lease: LeaseCheck | None
     ) -> Denial | None:
@@ -179,6 +185,18 @@ def _argument_scopes(kind: OperationKind) -> tuple[tuple[str, Scope], ...]:
 
 
 _SCOPES_BY_OPERATION = {name: _argument_scopes(kind) for name, kind in OPERATIONS.items()}
+
+
+def _needed_access(part: Operation | TxnCompare) -> Iterator[KeyAccess]:
+    if isinstance(part, TxnCompare):
+        yield KeyAccess(part.key, part.key + b"\0" if part.end is None else part.end, write=False)
+        return
+    for argument, scope in _SCOPES_BY_OPERATION[part.kind.name]:
+        is_unset_lock = scope is Scope.LOCK and type(part) is ops.Watch and not part.lock
+        if scope is not Scope.LEASE and not is_unset_lock:
+            is_only_read = type(part) is ops.Copy and scope is Scope.SOURCE and not part.move
+            write = part.kind.route == "write" and not is_only_read
+            yield KeyAccess(*_key_range(part, argument, scope), write)
 
 
 def _key_range(op: Any, argument: str, scope: Scope) -> tuple[bytes, bytes]:

@@ -14,7 +14,7 @@ from dkv._packing import pack, unpack
 from dkv._protocol.access import AccessList, RangePermission, Revocation, User
 from dkv._protocol.schema import Operation, OperationKind
 from dkv._protocol.txn import TxnBody
-from dkv_actors.core.kv.access.denials import Denial, Revoked
+from dkv_actors.core.kv.access.denials import Denial, MissingPermission, Revoked
 from dkv_actors.core.kv.access.permissions import LeaseCheck, Permissions
 from dkv_actors.core.kv.access.revocations import REVOCATIONS_ID_BYTES
 from dkv_actors.core.kv.access.roles import (
@@ -166,6 +166,8 @@ class Access:
     def denial_reason(self, caller: Caller, op: Operation | TxnBody) -> str:
         """Return the message of `check`'s denial, or "" if the operation is permitted."""
         denial = self.check(caller, op)
+        if isinstance(denial, MissingPermission):
+            return denial.message(self.permissions_for(caller).missing(op))
         return denial.message() if denial else ""
 
     def allowing_roles(self, caller: Caller, op: Operation | TxnBody) -> tuple[str, ...]:

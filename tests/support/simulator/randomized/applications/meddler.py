@@ -1,6 +1,6 @@
 """An application that tampers with a lock's keys, and then often tries to undo the change."""
 
-from dkv.client import Do, Rejected
+from dkv.client import Do, RawPrefix, Rejected
 from dkv.client._txn import generate_lease_id
 from tests.support.simulator.randomized.applications.application import Application
 from tests.support.simulator.randomized.checks.locks import LOCK
@@ -51,7 +51,7 @@ async def meddle(app: Application) -> None:
         ),
         ([Do.delete(key)], [restore]),
         ([Do.delete_prefix(_QUEUE_PREFIX)], [restore]),
-        ([Do.put(copy_key, value)], [Do.copy(copy_key, key)], [restore]),
+        ([Do.put(copy_key, value)], [Do.copy(RawPrefix(copy_key), RawPrefix(key))], [restore]),
         (
             [Do.copy(_QUEUE_PREFIX, _COPY_PREFIX, move=True)],
             [Do.copy(_COPY_PREFIX, _QUEUE_PREFIX, move=True)],

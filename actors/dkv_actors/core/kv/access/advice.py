@@ -1,0 +1,95 @@
+"""The commands that a denial advises, which permit the request and as little else as possible."""
+
+import re
+import shlex
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import NamedTuple
+
+from dkv._ids import personal_role
+from dkv._prefixes import is_bare
+from dkv._protocol.ranges import end_of_prefix
+
+_MAX_GRANTS = 16
+_MAX_ARGUMENT_BYTES = 256
+# A lock's key ends with a lease ID, so granting that key would not help the next attempt.
+_LEASE_ID = re.compile(rb"(?<=/)[0-9a-f]{12,16}\Z")
+# A recipe uses several prefixes under its name, so granting one would only lead to the next denial.
+_RECIPE_SUBPREFIX = re.compile(rb"(?<=/)\.(?:semaphore|rwlock|jobs|claims|attempts|workers)/")
+
+
+class KeyAccess(NamedTuple):
+    """Read or write access to the keys in [start, end). An empty `end` means unbounded."""
+
+    start: bytes
+    end: bytes
+    write: bool
+
+    def includes(self, other: "KeyAccess") -> bool:
+        """Return whether this permits everything that `other` does."""
+        is_covering = self.start <= other.start and (not self.end or b"" < other.end <= self.end)
+        return is_covering and self.write >= other.write
+
+
+def advise(name: str, missing: Iterable[KeyAccess]) -> str:
+    """Return a sentence with the commands that give the user `name` the missing access."""
+    grants: list[KeyAccess] = []
+    goal = "it"
+    for access in missing:
+        grant = _widen(access)
+        if any(other.includes(grant) for other in grants):
+            continue
+        if len(grants) == _MAX_GRANTS:
+            goal = "part of it"
+            break
+        if _RECIPE_SUBPREFIX.search(access.start):
+            goal = "full use of this lock or queue"
+        grants = [*(other for other in grants if not grant.includes(other)), grant]
+    commands = " and ".join(f"`dkvctl access {command}`" for command in _commands(name, grants))
+    return f"An admin can allow {goal} with {commands}"
+
+
+def _widen(access: KeyAccess) -> KeyAccess:
+    """Add the other keys of the lock or recipe that the keys belong to, if any."""
+    match = _RECIPE_SUBPREFIX.search(access.start)
+    if match is None and access.write and access.end == access.start + b"\0":
+        match = _LEASE_ID.search(access.start)
+    if match is None:
+        return access
+    prefix = access.start[: match.start()]
+    return KeyAccess(prefix, end_of_prefix(prefix), write=True)
+
+
+def _commands(name: str, grants: list[KeyAccess]) -> list[str]:
+    options = []
+    raw_options = []
+    role_commands = []
+    for start, end, write in grants:
+        option = "--write" if write else "--read"
+        is_key = end == start + b"\0"
+        if is_key and is_bare(start):
+            options.append(f"{option} {_quote(start, 'KEY')}")
+        elif end == end_of_prefix(start):
+            chosen = raw_options if is_bare(start) else options
+            chosen.append(f"{option} {_quote(start, 'PREFIX')}")
+        else:
+            # `access grant` would take these keys as a prefix, which permits too much.
+            keys = _quote(start, "KEY") + ("" if is_key else f" {_quote(end, 'END')}")
+            flags = "--write --" if write else "--"
+            role_commands.append(f"role grant {flags} {personal_role(name)} {keys}")
+    commands = [f"grant {name} {' '.join(options)}"] if options else []
+    if raw_options:
+        commands.append(f"grant {name} {' '.join(raw_options)} --raw-prefix")
+    return commands + role_commands
+
+
+def _quote(key: bytes, placeholder: str) -> str:
+    """Quote a key for the shell of an admin, or return the placeholder if that is not safe.
+
+    A backtick would end the command in the message, and shells differ on quoted backslashes.
+    """
+    with suppress(UnicodeDecodeError):
+        text = key.decode()
+        if len(key) <= _MAX_ARGUMENT_BYTES and text.isprintable() and not re.search(r"[`\\]", text):
+            return shlex.quote(text)
+    return placeholder
