@@ -372,7 +372,7 @@ def _json_route(json_handler: _JsonHandler) -> Handler:
         except ConditionFailed:
             message = (
                 "another client modified this key, so your change was not applied. "
-                "Copy any edits that you want to keep, then select Cancel and try again"
+                "Copy any edits that you want to keep, then start again from the current value"
             )
             raise HttpError(message, HTTPStatus.CONFLICT) from None
         except DkvError as error:

@@ -173,6 +173,8 @@ def capture(page: Page, view: View, path: Path) -> None:
         })"""
     )
     page.screenshot(path=path, clip=clip)
+    if view.new_value:
+        page.get_by_role("button", name="Discard edit").click()
 
 
 @isolated()

@@ -2,7 +2,11 @@
 //
 // Each write is conditional on the revision that was displayed when the form opened. A concurrent
 // change therefore makes the write fail, even if the page already shows the newer value.
+//
+// A form is { key, expectedRevision, element, errorMessage }. An editor with changed text is also a
+// draft: it outlives the selection, and returns with its key.
 
+import { dropDraft, findDraft, keepDraft } from './drafts.js'
 import { $, button, createElement, setText } from './elements.js'
 import { formatKey, formatNumber, parseKey, toBase64Url, toBinaryString } from './format.js'
 import { fetchJson } from './requests.js'
@@ -14,13 +18,12 @@ import { findJsonError, prepareForEditing } from './values.js'
 let key = ''
 let latestVersion = null // Null if the key does not exist.
 let olderVersion = null // The older version on display, if any.
-let expectedRevision = null // Null while no form is open.
+let currentForm = null
 let keyToCreate = null // The editor opens as soon as this key is known not to exist.
 
 export function resetWriteControls(selectedKey) {
   key = selectedKey
-  closeForm()
-  showOutcome('')
+  showForm(findDraft(key) ?? null)
   for (const id of ['edit', 'delete', 'revert']) $(id).hidden = true
 }
 
@@ -31,9 +34,9 @@ export function updateWriteControls(latest, older) {
   $('edit').hidden = Boolean(older)
   $('delete').hidden = !latest || Boolean(older)
   $('revert').hidden = !older
-  const hasConflict = expectedRevision !== null && expectedRevision !== (latest?.revision ?? 0)
+  const hasConflict = currentForm !== null && currentForm.expectedRevision !== (latest?.revision ?? 0)
   $('key').classList.toggle('conflict', hasConflict)
-  if (keyToCreate === key && !latest) openEditor()
+  if (keyToCreate === key && !latest && !currentForm) openEditor()
   keyToCreate = null
 }
 
@@ -45,7 +48,7 @@ function openEditor() {
   const warning = createElement('div.warning', [], { role: 'alert' })
   // Confirming takes a separate button, so that a double click on Save cannot skip the warning.
   const saveAnyway = createElement('button', 'Save anyway')
-  openForm('editing', label, 'Save', submitter => {
+  const form = openForm('editing', label, 'Save', submitter => {
     const value = parse(area.value)
     const jsonError = wasJson && submitter !== saveAnyway && findJsonError(value)
     if (!jsonError) return ['put', { value: btoa(toBinaryString(value)) }]
@@ -54,8 +57,21 @@ function openEditor() {
     warning.scrollIntoView({ block: 'nearest' })
     return null
   })
-  area.form.append(warning)
-  area.addEventListener('input', () => warning.replaceChildren())
+  const origin = latestVersion ? `edit of revision ${formatNumber(latestVersion.revision)}` : 'new key'
+  const unsavedNote = createElement('span.has-warning', `Unsaved ${origin}`, { hidden: true })
+  const buttons = form.element.querySelector('.buttons')
+  const cancel = buttons.lastChild
+  buttons.append(unsavedNote)
+  form.element.append(warning)
+  const initialText = area.value // Unlike `text`, this has normalized line endings.
+  area.addEventListener('input', () => {
+    warning.replaceChildren()
+    const isChanged = area.value !== initialText
+    if (isChanged) keepDraft(form)
+    else dropDraft(form)
+    unsavedNote.hidden = !isChanged
+    setText(cancel, isChanged ? 'Discard edit' : 'Cancel')
+  })
   area.focus()
 }
 
@@ -76,40 +92,52 @@ $('revert').addEventListener('click', () => {
 // `buildRequest` receives the button that was pressed. It returns the API endpoint and the fields of
 // the request body, or null to keep the form open without writing.
 function openForm(kind, content, action, buildRequest) {
-  expectedRevision = latestVersion?.revision ?? 0
   const submit = createElement(kind === 'deleting' ? 'button.danger' : 'button.primary', action)
-  const cancel = button('Cancel', () => finish(''))
-  const form = createElement(`form.${kind}`, [content, createElement('div.buttons', [submit, cancel])])
-  form.addEventListener('keydown', event => event.key === 'Enter' && (event.ctrlKey || event.metaKey) && submit.click())
-  form.addEventListener('submit', async event => {
-    event.preventDefault()
-    if (form.ariaBusy === 'true') return
-    form.ariaBusy = 'true'
-    const submittedKey = key
-    try {
-      const request = buildRequest(event.submitter)
-      if (!request) return
-      const message = await write(...request)
-      if (key !== submittedKey) return
-      if (!form.isConnected) return showOutcome(message) // Cancelling the form does not cancel the write.
-      finish(message)
-      if (treeRoute().key === key) location.assign(treeUrl({ ...treeRoute(), revision: '', against: '' }))
-    } catch (error) {
-      if (key === submittedKey) showOutcome(error.message, 'error')
-    } finally {
-      form.ariaBusy = 'false'
-    }
+  const cancel = button('Cancel', () => closeForm(form, ''))
+  const element = createElement(`form.${kind}`, [content, createElement('div.buttons', [submit, cancel])])
+  const form = { key, expectedRevision: latestVersion?.revision ?? 0, element, errorMessage: '' }
+  element.addEventListener('keydown', event => {
+    if (event.key === 'Enter' && (event.ctrlKey || event.metaKey)) submit.click()
   })
-  showOutcome('')
-  $('key-form').replaceChildren(form)
+  element.addEventListener('submit', event => {
+    event.preventDefault()
+    if (element.ariaBusy !== 'true') submitForm(form, () => buildRequest(event.submitter))
+  })
+  showForm(form)
   submit.focus()
+  return form
 }
 
-async function write(endpoint, fields) {
+// Neither cancelling the form nor selecting another key cancels its write.
+async function submitForm(form, buildRequest) {
+  setBusy(form, true)
+  try {
+    const request = buildRequest()
+    if (!request) return
+    const message = await write(form, ...request)
+    if (form === currentForm && treeRoute().key === key) {
+      location.assign(treeUrl({ ...treeRoute(), revision: '', against: '' }))
+    }
+    closeForm(form, message)
+  } catch (error) {
+    form.errorMessage = error.message
+    if (form.key === key) showOutcome(error.message, 'error')
+  } finally {
+    setBusy(form, false)
+  }
+}
+
+// Text that is typed during a save would be lost when the form closes.
+function setBusy({ element }, isBusy) {
+  element.ariaBusy = String(isBusy)
+  for (const area of element.querySelectorAll('textarea')) area.readOnly = isBusy
+}
+
+async function write(form, endpoint, fields) {
   const { revision } = await fetchJson(`api/${endpoint}`, {
     method: 'POST',
     headers: { 'Content-Type': 'application/json', 'X-Dkv-Token': store.token },
-    body: JSON.stringify({ key: toBase64Url(key), expected: expectedRevision, ...fields }),
+    body: JSON.stringify({ key: toBase64Url(form.key), expected: form.expectedRevision, ...fields }),
   }).catch(error => {
     if (error.status < 500 || error.status === 503) throw error // The write definitely had no effect.
     throw new Error(
@@ -119,16 +147,20 @@ async function write(endpoint, fields) {
   return revision ? `Saved as revision ${formatNumber(revision)}.` : 'Deleted.'
 }
 
-function closeForm() {
-  expectedRevision = null
-  $('key-form').replaceChildren()
+function showForm(form) {
+  currentForm = form
+  $('key-form').replaceChildren(form?.element ?? '')
   $('key').classList.remove('conflict')
+  showOutcome(form?.errorMessage ?? '', 'error')
 }
 
-function finish(message) {
-  closeForm()
-  showOutcome(message)
-  $('key-name').focus()
+function closeForm(form, message) {
+  dropDraft(form)
+  if (form === currentForm) {
+    showForm(null)
+    $('key-name').focus()
+  }
+  if (form.key === key) showOutcome(message)
 }
 
 function showOutcome(message, style = 'note') {
