@@ -41,7 +41,10 @@ def call_after_fork(function: Callable[[], object]) -> None:
 
 @contextmanager
 def defer_signals() -> Iterator[None]:
-    """Keep signals from this thread until the block ends. Other threads can still receive them."""
+    """Keep signals from this thread until the block ends. Other threads can still receive them.
+
+    A thread that is started in the block keeps them blocked.
+    """
     if sys.platform == "win32":
         yield
     else:

@@ -20,7 +20,7 @@ from typing import NamedTuple, TypeVar
 
 from dkv._errors import Misconfigured
 from dkv._host.clock import monotonic_s
-from dkv._host.signals import call_with_signals_blocked
+from dkv._host.platforms import defer_signals
 from dkv._ids import Address, parse_address
 
 _LOOKUP_TIMEOUT_S = 3.0
@@ -366,7 +366,8 @@ def _start_with_signals_blocked(start: Callable[[_Task], T], task: _Task) -> T:
 
     Otherwise Ctrl-C might be delivered to the new thread and fail to wake the main thread.
     """
-    return call_with_signals_blocked(lambda: start(task))
+    with defer_signals():
+        return start(task)
 
 
 def _try_connect(ip: str, timeout_s: float) -> str:

@@ -5,31 +5,17 @@ import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from threading import Thread
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-T = TypeVar("T")
 _USER_SIGNALS = ("SIGINT", "SIGQUIT", "SIGBREAK", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2")
 
 
 def existing_signals(*names: str) -> list[signal.Signals]:
     """Return the signals with these names, such as "SIGHUP", that this platform has."""
     return [signal.Signals[name] for name in names if hasattr(signal, name)]
-
-
-def call_with_signals_blocked(function: Callable[[], T]) -> T:
-    """Call a function while all signals are blocked. Threads that it starts keep them blocked."""
-    if sys.platform == "win32":
-        result = function()
-    else:
-        old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        try:
-            result = function()
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
-    return result
 
 
 def add_signal_handlers(

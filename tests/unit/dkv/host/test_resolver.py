@@ -4,10 +4,12 @@ DNS is faked, but probes (test connections) use real local sockets.
 """
 
 import os
+import signal
 import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from unittest.mock import patch
 
 import pytest
 
@@ -201,3 +203,22 @@ def test_parent_still_resolves_after_a_fork() -> None:
         os._exit(0)
     os.waitpid(pid, 0)
     assert look_up_with_timeout(Address("127.0.0.1", 80)) == ("127.0.0.1:80",)
+
+
+@pytest.mark.posix("Windows has no signal masks")
+def test_interrupted_lookup_leaves_no_signal_blocked() -> None:
+    set_mask = signal.pthread_sigmask
+
+    def set_mask_and_run_handler(how: int, mask: set[int]) -> object:
+        previous = set_mask(how, mask)
+        if how == signal.SIG_BLOCK and mask:
+            raise KeyboardInterrupt
+        return previous
+
+    before = set_mask(signal.SIG_BLOCK, ())
+    with (
+        patch("signal.pthread_sigmask", set_mask_and_run_handler),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        look_up_with_timeout(Address("localhost", 3000))
+    assert set_mask(signal.SIG_SETMASK, before) == before
