@@ -12,6 +12,7 @@ from dkv._host.resolver import look_up_with_timeout
 from dkv._ids import Address, parse_address
 
 _BACKLOG = 4_096  # Connections in the kernel's backlog do not use a file descriptor.
+_PROBE_TIMEOUT_S = 0.2  # A local server answers at once, but Windows is slow to refuse.
 _MAC_NAMES = {"TCP_KEEPIDLE": "TCP_KEEPALIVE"}
 _ABSENT_ADDRESS_ERRNOS = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT)
 
@@ -48,6 +49,28 @@ def _socket_address(ip: Address) -> tuple[socket.AddressFamily, tuple[Any, ...]]
     return family, sockaddr
 
 
+def check_unused(ip: Address) -> None:
+    """Raise `OSError` if a server answers at a local IP address. Call this before binding it.
+
+    With SO_REUSEADDR, macOS and the BSDs let a socket bind 127.0.0.1:3000 while another program
+    listens on *:3000, and then give it that program's connections. So only connecting shows that
+    the address is in use. A wildcard takes nobody's connections, and is not checked.
+    """
+    if ip.host in ("0.0.0.0", "::") or not ip.port:
+        return
+    family, sockaddr = _socket_address(ip)
+    with socket.socket(family) as probe:
+        probe.settimeout(_PROBE_TIMEOUT_S)
+        # A probe that is given this very port connects to itself, and must not block it afterwards.
+        try_set_option(probe, socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.connect(sockaddr)
+        except OSError:
+            return
+        if probe.getsockname()[1] != ip.port:
+            raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
+
+
 def listen(address: Address, purpose: str, option: str) -> socket.socket:
     """Return a listening socket.
 
@@ -62,7 +85,9 @@ def listen(address: Address, purpose: str, option: str) -> socket.socket:
     """
     try:
         if address.host not in ("", "::"):
-            family, sockaddr = _socket_address(find_local_ips(address)[0])
+            ip = find_local_ips(address)[0]
+            check_unused(ip)
+            family, sockaddr = _socket_address(ip)
             return socket.create_server(sockaddr, family=family, backlog=_BACKLOG)
         has_ipv6 = socket.has_dualstack_ipv6()
         family = socket.AF_INET6 if has_ipv6 else socket.AF_INET

@@ -11,7 +11,7 @@ from urllib.parse import quote
 from dkv._errors import Misconfigured
 from dkv._host.resources import request_open_files
 from dkv._host.signals import add_signal_handlers, existing_signals
-from dkv._host.tcp_port import describe_listen_error, find_local_ips
+from dkv._host.tcp_port import check_unused, describe_listen_error, find_local_ips
 from dkv._ids import Address
 from dkv.client import AsyncClient
 from dkv_services.dashboard.auth import Auth
@@ -80,8 +80,10 @@ async def _listen(listener: Listener, address: Address) -> None:
     # Without hosts, asyncio listens on all interfaces, with both IPv4 and IPv6.
     is_wildcard = address.host in ("", "::")
     try:
-        hosts = None if is_wildcard else [ip.host for ip in find_local_ips(address)]
-        await listener.open(hosts, address.port)
+        ips = [] if is_wildcard else find_local_ips(address)
+        for ip in ips:
+            check_unused(ip)
+        await listener.open([ip.host for ip in ips] or None, address.port)
     except (OSError, Misconfigured) as error:
         message = f"cannot listen on {address}: {describe_listen_error(error).lower()}"
         raise Misconfigured(f"{message}; choose another address with --listen") from None

@@ -21,7 +21,7 @@ from zmq.utils import z85
 
 from dkv._errors import ExitCode, FatalError, Misconfigured
 from dkv._host.resolver import Resolver, Route
-from dkv._host.tcp_port import find_local_ips
+from dkv._host.tcp_port import check_unused, describe_listen_error, find_local_ips
 from dkv._ids import Address
 from dkv._limits import SECOND
 from dkv_actors.core.counters import Counters
@@ -103,10 +103,13 @@ def _set_tcp_options(socket: "zmq.Socket[bytes]", max_frame_bytes: int) -> None:
 
 
 def _resolve_listen_addresses(address: Address) -> tuple[str, ...]:
-    """Return the `ip:port` addresses to bind. The wildcard covers IPv4, and IPv6 if available."""
+    """Return unused `ip:port` addresses to bind. The wildcard covers IPv4, and any IPv6."""
     if address.host in ("", "::"):
         return (f"*:{address.port}",)
-    return tuple(map(str, find_local_ips(address)))
+    ips = find_local_ips(address)
+    for ip in ips:
+        check_unused(ip)
+    return tuple(map(str, ips))
 
 
 class Port:
@@ -193,9 +196,13 @@ class Port:
             self._ips = self._ips or _resolve_listen_addresses(self._address)
             for ip in self._ips:
                 self._bind_one(ip, time.monotonic() + retry_s)
-        except (zmq.ZMQError, Misconfigured) as error:
+        except (zmq.ZMQError, OSError, Misconfigured) as error:
             self.socket.close()
-            reason = zmq.strerror(error.errno or 0) if isinstance(error, zmq.ZMQError) else error
+            reason = (
+                zmq.strerror(error.errno or 0)
+                if isinstance(error, zmq.ZMQError)
+                else describe_listen_error(error)
+            )
             message = (
                 f"cannot listen on {self._address}: {reason}; choose another address with "
                 f"{self._option}"

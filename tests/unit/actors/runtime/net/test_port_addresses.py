@@ -15,7 +15,8 @@ IPS = ("[::1]:2380", "127.0.0.1:2380")
 def open_port(context: Mock, keys: Mock) -> Port:
     connections = Mock(**{"limits.margin": 1})
     address = Address("localhost", 2380)
-    return Port(context, address, PEER_DOMAIN, keys, 1_000, Counters(), connections)
+    with patch("dkv_actors.runtime.net.sockets.check_unused"):
+        return Port(context, address, PEER_DOMAIN, keys, 1_000, Counters(), connections)
 
 
 def test_port_skips_ipv6_if_the_kernel_lacks_it() -> None:
