@@ -10,13 +10,15 @@ from typing import Any
 
 from dkv._limits import KIB
 from dkv._protocol import ops
+from dkv._protocol.results import TxnResult
 from dkv._protocol.txn import TxnBody, classify_txn
-from dkv.client import AsyncClient, Code, RequestError
+from dkv.client import Code, RequestError
 from dkv.client._results import Response
 from dkv_services.etcd.auth.caller_client import CallerClient
 from dkv_services.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, RequestKind, ResourceAccount
 from dkv_services.etcd.errors import no_leader
 from dkv_services.etcd.node_view import NodeView
+from dkv_services.etcd.port_client import PortClient
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.transport.connection import CallMemory
 
@@ -37,11 +39,13 @@ class EtcdCall:
         account: Where the handler charges the memory that it keeps (see `budgets`).
         memory: What the transport holds for the call.
         request_bytes: The size of a unary call's request.
+        is_java_watch_with_token: Whether this is a Watch call of a Java client that has logged in.
     """
 
     __slots__ = (
         "account",
         "authority",
+        "is_java_watch_with_token",
         "kv",
         "memory",
         "node",
@@ -53,7 +57,7 @@ class EtcdCall:
     def __init__(
         self,
         node: NodeView,
-        kv: AsyncClient | CallerClient,
+        kv: PortClient | CallerClient,
         user: str = "",
         authority: str = "",
         timeout: float = 5.0,
@@ -68,6 +72,7 @@ class EtcdCall:
         self.account = account or ResourceAccount(node.singleton(Budgets).for_user(user))
         self.memory = memory
         self.request_bytes = 0
+        self.is_java_watch_with_token = False
 
     async def execute(self, op: ops.Operation | TxnBody) -> Response:
         """Send an operation to the node as the user, within the user's in-flight limit.
@@ -96,6 +101,15 @@ class EtcdCall:
         finally:
             if limiter:
                 limiter.release()
+
+    async def commit(self, op: ops.Delete | ops.LeaseRevoke) -> int:
+        """Like `execute`, but return the store's revision directly after the operation.
+
+        Concurrent writes share a message, whose reply has the revision after the last of them. A
+        transaction's result has its own.
+        """
+        reply = await self.execute(TxnBody(then=(op,)))
+        return TxnResult.from_wire(reply.result).revision
 
     async def read(self, op: ops.Get | ops.List | ops.ReadTxn | ops.Leases) -> Response:
         """Like `execute`, but charge the result to the response, waiting for memory if necessary.

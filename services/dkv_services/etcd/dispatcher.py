@@ -59,6 +59,7 @@ from dkv_services.etcd.proto.reflection import estimate_message_bytes
 from dkv_services.etcd.scheduler import TASK_OWNER
 from dkv_services.etcd.transport.connection import CallMemory, EtcdConnection, EtcdConnections
 from dkv_services.etcd.transport.response_body import ResponseBody
+from dkv_services.etcd.transport.watch_order import WatchBacklog
 
 T = TypeVar("T")
 
@@ -69,6 +70,21 @@ _ABORT_S = 1  # Time for the calls that a change of the access rules aborts to s
 # misleading for a write in flight, which may still be applied.
 _RANGE_METHOD = "KV.Range"
 _KEEP_ALIVE_METHOD = "Lease.LeaseKeepAlive"
+_WATCH_METHOD = "Watch.Watch"
+# The methods whose effects a watch can report.
+_KEY_WRITE_METHODS = frozenset(
+    (
+        "KV.Put",
+        "KV.DeleteRange",
+        "KV.Txn",
+        "Lease.LeaseRevoke",
+        "Lock.Lock",
+        "Lock.Unlock",
+        "Election.Campaign",
+        "Election.Proclaim",
+        "Election.Resign",
+    )
+)
 # Go's client logs in before it opens any stream, and gives up the stream if the login fails with
 # one of etcd's exact messages.
 _LOGIN_METHOD = "Auth.Authenticate"
@@ -92,6 +108,7 @@ class CallMetadata:
         authority: The HOST:PORT that the client connected to.
         timeout: Seconds until the deadline, or None for no deadline.
         needs_leader: Whether the call fails without a leader, as with etcd's `WithRequireLeader`.
+        is_java: Whether the client uses gRPC's library for Java.
     """
 
     memory: CallMemory
@@ -99,6 +116,7 @@ class CallMetadata:
     authority: str
     timeout: float | None
     needs_leader: bool
+    is_java: bool = False
 
     @property
     def connection(self) -> EtcdConnection:
@@ -131,6 +149,11 @@ def is_browser_request(headers: Mapping[str, str]) -> bool:
     return "origin" in headers or "sec-fetch-site" in headers
 
 
+def is_java_request(headers: Mapping[str, str]) -> bool:
+    """Return whether a request comes from gRPC's library for Java, as those of jetcd do."""
+    return "grpc-java" in headers.get("user-agent", "")
+
+
 def parse_metadata(memory: CallMemory, headers: Mapping[str, str]) -> CallMetadata:
     """Parse the headers of a gRPC or JSON call.
 
@@ -155,7 +178,7 @@ def parse_metadata(memory: CallMemory, headers: Mapping[str, str]) -> CallMetada
         or headers.get("grpc-metadata-token", "")
     )
     authority = headers.get(":authority") or headers.get("host", "")
-    return CallMetadata(memory, token, authority, timeout, needs_leader)
+    return CallMetadata(memory, token, authority, timeout, needs_leader, is_java_request(headers))
 
 
 class _RunningCall:
@@ -381,7 +404,9 @@ class Dispatcher:
     async def _handle(self, running: _RunningCall, call: EtcdCall, exchange: Exchange) -> None:
         """Read the request of an authenticated call, run its handler, and send the responses."""
         method = running.method
-        connection = running.metadata.connection
+        metadata = running.metadata
+        memory = metadata.memory
+        connection = memory.connection
         account = call.account
         request: Message | AsyncIterator[Message]
         if method.streams_requests:
@@ -395,6 +420,13 @@ class Dispatcher:
         if protects_connection:
             connection.begin_call()
         try:
+            if method.name == _WATCH_METHOD:
+                memory.watch_backlog = WatchBacklog(connection.watch_order, call.user)
+                call.is_java_watch_with_token = metadata.is_java and bool(metadata.token)
+            elif method.name in _KEY_WRITE_METHODS and connection.watch_order.is_busy(call.user):
+                # Even if the watches are slow, the write keeps half of its time.
+                timeout_s = min(call.timeout, self.node.settings.request_timeout_s) / 2
+                await connection.watch_order.wait(call.user, timeout_s)
             if method.streams_responses:
                 async with aclosing(HANDLERS[method.name](call, request)) as responses:
                     await _send_all(responses, exchange, account)
@@ -410,6 +442,8 @@ class Dispatcher:
             error.__traceback__ = None
             raise
         finally:
+            if memory.watch_backlog:
+                memory.watch_backlog.close()
             if protects_connection:
                 connection.end_call()
 

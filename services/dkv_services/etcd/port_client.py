@@ -2,13 +2,28 @@
 
 import asyncio
 import copy
-from typing import Self
+import itertools
+from typing import NamedTuple, Self
 
-from dkv.client import AsyncClient
+from msgspec.structs import replace
+
+from dkv._protocol import ops
+from dkv._protocol.results import CompactResult
+from dkv.client import AsyncClient, RequestError
 from dkv.client._config.credentials import CurveKeys
+from dkv.client._engine.grouping import CallResult
 from dkv.client._loop_driver import LoopDriver
+from dkv.client._txn import execute
 
 MAX_BATCH_DELAY_S = 0.015
+_compaction_numbers = itertools.count()
+
+
+class Compaction(NamedTuple):
+    """The compact revision directly before a compaction, and the store's revision at that time."""
+
+    previous_compact_revision: int
+    store_revision: int
 
 
 class _BatchingDriver(LoopDriver):
@@ -43,6 +58,36 @@ class PortClient(AsyncClient):
     def driver(self) -> LoopDriver:
         """The driver, with which the port streams the events of its watches."""
         return self._driver
+
+    async def read_and_compact(self, revision: int, *, timeout: float) -> Compaction:
+        """Read the compact revision and compact to `revision`, with no other write in between.
+
+        A node applies the writes of one message without interruption. Both operations have a kind
+        that no other call has, and start in the same step of a task, so they form one message.
+
+        Raises:
+            RequestError: Either operation failed.
+        """
+        kind = f"compaction {next(_compaction_numbers)}"
+        # Compacting to 0 changes nothing, and returns the compact revision.
+        read, write = (
+            replace(execute(ops.Compact(revision=target)), kind=kind).with_timeout(timeout)
+            for target in (0, revision)
+        )
+        outcomes = asyncio.Queue[CallResult | RequestError | None]()
+        read_call = self._driver.start_call(
+            read, lambda result, error: outcomes.put_nowait(error or result)
+        )
+        try:
+            reply = await self._driver.call(write, None)
+            before = await outcomes.get()
+        finally:
+            self._driver.cancel_call(read_call)
+        if isinstance(before, RequestError):
+            raise before
+        assert before is not None
+        compact_revision = CompactResult.from_wire(before.result).compact_revision
+        return Compaction(compact_revision, reply.store_revision)
 
     @classmethod
     def with_keys(cls, endpoint: str, public: bytes, secret: bytes, server: bytes) -> Self:

@@ -62,12 +62,12 @@ class PortFixture:
         self.clients.append(self.cluster.async_client(**{"timeout": _TIMEOUT_S, **options}))
         return self.clients[-1]
 
-    def port_client(self) -> PortClient:
-        return as_port_client(self.client())
+    def port_client(self, **options: Any) -> PortClient:
+        return as_port_client(self.client(**options))
 
     def new_call(self, **options: Any) -> EtcdCall:
         """Return a call with its own client. `options` go to `MemoryCluster.async_client`."""
-        return EtcdCall(self.node, self.client(**options), timeout=_TIMEOUT_S)
+        return EtcdCall(self.node, self.port_client(**options), timeout=_TIMEOUT_S)
 
     async def wait_for_watches(self, count: int) -> None:
         """Wait until exactly `count` watches are waiting at the node."""

@@ -10,9 +10,10 @@ from dkv._protocol.txn import TxnBody
 from dkv.client import AsyncWatch, Denied
 from dkv.client._results import Response
 from dkv_services.etcd.auth.authenticator import LONG_LIVED_METHODS, Authenticator
-from dkv_services.etcd.auth.caller import EtcdCaller
+from dkv_services.etcd.auth.caller import DelegatedIdentity, EtcdCaller
 from dkv_services.etcd.auth.user_clients import PoolEntry
 from dkv_services.etcd.errors import EtcdError, permission_denied
+from dkv_services.etcd.port_client import Compaction
 
 
 class CallerClient:
@@ -91,10 +92,24 @@ class CallerClient:
                 with self._entry as kv:
                     return await kv.execute(op, timeout=timeout)
             except Denied:
-                await self._authenticator.refresh()
-                self._update()
-                if self._caller.identity == identity:
+                if await self._is_denial_final(identity):
                     raise
+
+    async def read_and_compact(self, revision: int, *, timeout: float) -> Compaction:
+        """Like `PortClient.read_and_compact`, with the errors of `execute`."""
+        while True:
+            identity = self._caller.identity
+            try:
+                with self._entry as kv:
+                    return await kv.read_and_compact(revision, timeout=timeout)
+            except Denied:
+                if await self._is_denial_final(identity):
+                    raise
+
+    async def _is_denial_final(self, denied_identity: DelegatedIdentity | None) -> bool:
+        await self._authenticator.refresh()
+        self._update()
+        return self._caller.identity == denied_identity
 
     @asynccontextmanager
     async def watch(self, key: bytes, *, revision: int, only: str) -> AsyncIterator[AsyncWatch]:

@@ -4,7 +4,6 @@ import asyncio
 from collections import OrderedDict
 from dataclasses import dataclass
 
-from dkv.client import AsyncClient
 from dkv_services.etcd.auth.caller import DelegatedIdentity
 from dkv_services.etcd.errors import too_many_requests
 from dkv_services.etcd.limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
@@ -15,11 +14,11 @@ from dkv_services.etcd.port_client import PortClient
 class PoolEntry:
     """A client, which stays open while `active_calls` is positive, as in a `with` block."""
 
-    kv: AsyncClient
+    kv: PortClient
     active_calls: int = 0
     was_used: bool = True  # Since the last `close_idle`.
 
-    def __enter__(self) -> AsyncClient:
+    def __enter__(self) -> PortClient:
         self.active_calls += 1
         return self.kv
 

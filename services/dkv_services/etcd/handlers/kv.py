@@ -12,7 +12,8 @@ from contextlib import suppress
 from dkv._errors import Compacted, ConditionFailed, RequestError
 from dkv._limits import MAX_IMPLICIT_KEY_BYTES, MAX_TXN_KEYS, take_within_size
 from dkv._protocol import ops
-from dkv._protocol.results import CompactResult, ListResult, item_from_get
+from dkv._protocol.results import ListResult, item_from_get
+from dkv_services.etcd.budgets import RequestKind
 from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import (
     OUT_OF_RANGE,
@@ -181,11 +182,11 @@ async def txn(call: EtcdCall, request: pb.TxnRequest) -> pb.TxnResponse:
 
 async def compact(call: EtcdCall, request: pb.CompactionRequest) -> pb.CompactionResponse:
     """Compact the history. `physical` is ignored: nodes delete old versions in the background."""
-    # Unlike etcd, dkv accepts an already compacted revision, so check for that here. Compacting
-    # to revision 0 changes nothing, and returns the current compact revision.
-    reply = await call.execute(ops.Compact(revision=0))
-    compact_revision = CompactResult.from_wire(reply.result).compact_revision
+    await call.ensure_ready()
+    async with call.limiter(RequestKind.WRITE):
+        result = await call.kv.read_and_compact(max(request.revision, 0), timeout=call.timeout)
+    # Unlike etcd, dkv accepts an already compacted revision, and then changes nothing.
+    compact_revision = result.previous_compact_revision
     if request.revision < 0 or (compact_revision and request.revision <= compact_revision):
         raise EtcdError(OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")
-    reply = await call.execute(ops.Compact(revision=request.revision))
-    return pb.CompactionResponse(header=call.header(reply.store_revision))
+    return pb.CompactionResponse(header=call.header(result.store_revision))

@@ -77,8 +77,15 @@ async def grant(call: EtcdCall, request: pb.LeaseGrantRequest) -> pb.LeaseGrantR
 async def revoke(call: EtcdCall, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
     """Revoke a lease, and delete its keys."""
     check_lease(request.ID)
-    reply = await call.execute(ops.LeaseRevoke(lease=request.ID))
-    return pb.LeaseRevokeResponse(header=call.header(reply.store_revision))
+    op = ops.LeaseRevoke(lease=request.ID)
+    try:
+        revision = await call.commit(op)
+    except Rejected as error:
+        if error.code is not Code.TXN_TOO_LARGE:
+            raise
+        # A restored lease can exceed a transaction. Its keys are deleted in several revisions.
+        revision = (await call.execute(op)).store_revision
+    return pb.LeaseRevokeResponse(header=call.header(revision))
 
 
 async def keep_alive(

@@ -105,9 +105,7 @@ async def lock(call: EtcdCall, request: pb.LockRequest) -> pb.LockResponse:
 async def unlock(call: EtcdCall, request: pb.UnlockRequest) -> pb.UnlockResponse:
     """Release a lock by deleting its key."""
     check_key(request.key)
-    response = await call.execute(ops.Delete(key=request.key))
-    # The result is the revision of the deletion, or 0 if the key did not exist.
-    return pb.UnlockResponse(header=call.header(response.result or response.store_revision))
+    return pb.UnlockResponse(header=call.header(await call.commit(ops.Delete(key=request.key))))
 
 
 # -- Election ------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ a different version shows that the watch must be authorized again.
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable
+from contextlib import nullcontext
 from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple
@@ -325,18 +326,32 @@ class _Stream:
     # -- Requests --------------------------------------------------------------------------------
     async def serve(self, requests: AsyncIterator[pb.WatchRequest]) -> None:
         """Handle requests in order, pausing while the client does not read the responses."""
-        async for request in requests:
-            while self._queued_bytes and not self.has_capacity():
-                self._has_sent.clear()
-                await self._has_sent.wait()
-            if request.HasField("create_request"):
-                if reason := await self._create(request.create_request):
-                    await self._reject(reason)
-            elif request.HasField("cancel_request"):
-                if watch := self._watches.get(request.cancel_request.watch_id):
-                    self._cancel(watch, await self._read_store_revision())
-            elif request.HasField("progress_request"):
-                self._accept_progress_request(await self._read_store_revision())
+        backlog = self.call.memory.watch_backlog if self.call.memory else None
+        try:
+            async for request in requests:
+                while self._queued_bytes and not self.has_capacity():
+                    self._has_sent.clear()
+                    # The client may not read on until its write has returned.
+                    with backlog.pause() if backlog else nullcontext():
+                        await self._has_sent.wait()
+                await self._handle(request)
+        finally:
+            if backlog:
+                backlog.close()
+        if self.call.is_java_watch_with_token:
+            # If a rejected stream ends late, jetcd half-closes its successor and opens a third, but
+            # listens to both. Any status here would repeat that, so the stream stays open.
+            self._remove_all()
+
+    async def _handle(self, request: pb.WatchRequest) -> None:
+        if request.HasField("create_request"):
+            if reason := await self._create(request.create_request):
+                await self._reject(reason)
+        elif request.HasField("cancel_request"):
+            if watch := self._watches.get(request.cancel_request.watch_id):
+                self._cancel(watch, await self._read_store_revision())
+        elif request.HasField("progress_request"):
+            self._accept_progress_request(await self._read_store_revision())
 
     async def _read_store_revision(self) -> int:
         """Read the node's revision. The feed may lag behind a write that the client has seen."""

@@ -28,6 +28,7 @@ from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.memory import MemoryAccount, MemoryPool
 from dkv_services.etcd.scheduler import SLICE_S, TASK_OWNER, RunQueue
 from dkv_services.etcd.transport.tls import TlsSession, describe_handshake_error, issuer_name
+from dkv_services.etcd.transport.watch_order import WatchBacklog, WatchOrder
 
 IO_CHUNK_BYTES = 32 * KIB  # The size of the buffers of asyncio and aiohttp.
 # Size of one socket read. A busy user's input is parsed only every few turns, one read at a time,
@@ -208,6 +209,7 @@ class EtcdConnection(asyncio.BufferedProtocol, asyncio.Transport):
         certificate: The client's certificate, if TLS has verified one.
         caller: Who made the latest authenticated call (see `Authenticator`).
         call_memories: What the transport holds for each open call.
+        watch_order: Keeps writes behind the watches that were requested before them.
         unauthenticated_pool: Pays for the calls that have proved no user.
         login_attempts: The number of failed or pending logins on this connection.
         turns: How many times the scheduler has called `parse_input`.
@@ -221,6 +223,7 @@ class EtcdConnection(asyncio.BufferedProtocol, asyncio.Transport):
         self.certificate: dict[str, Any] | None = None
         self.caller: EtcdCaller | None = None
         self.call_memories: set[CallMemory] = set()
+        self.watch_order = WatchOrder()
         self.unauthenticated_pool = connections.budgets.unauthenticated.memory
         self.login_attempts = 0
         self.turns = 0
@@ -573,14 +576,16 @@ class CallMemory:
     Attributes:
         caller: Who the call has proved to be, or None.
         body: The account of a large request, which is kept in the same pool.
+        watch_backlog: The unhandled requests of a Watch stream, or None for other calls.
     """
 
-    __slots__ = ("_account", "_cancel", "_size", "body", "caller", "connection")
+    __slots__ = ("_account", "_cancel", "_size", "body", "caller", "connection", "watch_backlog")
 
     def __init__(self, connection: EtcdConnection, cancel: Callable[[], None]) -> None:
         self.connection = connection
         self.caller: EtcdCaller | None = None
         self.body: MemoryAccount | None = None
+        self.watch_backlog: WatchBacklog | None = None
         self._cancel: Callable[[], None] | None = cancel  # None once the call has ended.
         self._account: MemoryAccount = connection.account
         self._size = 0

@@ -7,7 +7,7 @@ from urllib.parse import quote
 from google.protobuf.message import Message
 
 from dkv_services.etcd.budgets import ResourceAccount
-from dkv_services.etcd.dispatcher import Dispatcher, parse_metadata
+from dkv_services.etcd.dispatcher import Dispatcher, is_java_request, parse_metadata
 from dkv_services.etcd.errors import (
     INVALID_ARGUMENT,
     UNAVAILABLE,
@@ -45,7 +45,7 @@ async def serve_grpc(dispatcher: Dispatcher, stream: Stream) -> None:
     response_headers = _RESPONSE_HEADERS
     trailers = _OK_TRAILERS
     method = None
-    is_java = "grpc-java" in stream.headers.get("user-agent", "")
+    is_java = is_java_request(stream.headers)
     try:
         if stream.headers.get("content-type") not in _CONTENT_TYPES:
             response_headers = ((b":status", b"415"),)

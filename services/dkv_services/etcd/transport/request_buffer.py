@@ -52,6 +52,8 @@ class RequestBuffer:
             self._blocks[-1] += data
             self.size += len(data)
             self._charge(len(data))
+            if backlog := self._memory.watch_backlog:
+                backlog.record_arrival()
 
     def _charge(self, size: int) -> None:
         (self._memory.body or self._memory).charge(size)
@@ -80,6 +82,8 @@ class RequestBuffer:
 
     async def wait_for_client(self, arrival: Awaitable[T]) -> T:
         """Await the arrival of more bytes. Raises `EtcdError` if the request is refused."""
+        if backlog := self._memory.watch_backlog:
+            backlog.record_idle()
         account = self._memory.body
         if account is None or self.size <= ETCD_SMALL_MESSAGE_BYTES:
             return await arrival  # Nobody needs this memory, so there is no hurry.
@@ -104,6 +108,8 @@ class RequestBuffer:
         if end > ETCD_SMALL_MESSAGE_BYTES and method.name in _WRITE_METHODS:
             await self._unless_refused(account.pool.start_write(account, end))
         self.check()
+        if backlog := self._memory.watch_backlog:
+            backlog.record_take(end, self.size)
         if len(self._blocks) > 1:
             self._blocks = [bytearray().join(self._blocks)]
         [data] = self._blocks

@@ -117,3 +117,43 @@ def test_stranger_cannot_keep_the_stream(window: bytes, body: bytes, status: int
             assert not client.connection.call_memories
 
     scenario()
+
+
+@pytest.mark.parametrize(
+    ("agent", "has_token", "gets_events"),
+    [(JAVA, True, False), (JAVA, False, True), ({"user-agent": "grpc-go/1.71"}, True, True)],
+    ids=["Java with a token", "Java with a certificate", "Go with a token"],
+)
+def test_half_closed_stream_stays_open_but_only_java_with_a_token_loses_its_watches(
+    agent: dict[str, str], has_token: bool, gets_events: bool
+) -> None:
+    """After it has half-closed and replaced a stream, jetcd still listens to it."""
+
+    @with_port
+    async def scenario(port: PortFixture) -> None:
+        async with wired_port(port) as etcd:
+            client = await etcd.connect(common_name="app")
+            token = {"token": etcd.tokens["app"]} if has_token else {}
+            headers = raw.header_block("Watch.Watch", **token, **agent)
+            old, new = client.begin(headers, CREATE, raw.END_STREAM), client.begin(headers, CREATE)
+            await async_wait_until(lambda: client.read().data[old] and client.data[new], "created")
+            await port.kv.put("k", "the event")
+            await async_wait_until(lambda: b"the event" in client.read().data[new], "it arrives")
+            await etcd.settle()
+            assert (b"the event" in client.read().data[old]) == gets_events
+            assert old not in client.statuses
+
+    scenario()
+
+
+@with_port
+async def test_java_client_with_a_token_observes_later_leaders(port: PortFixture) -> None:
+    """`Observe` runs a watch whose requests end at once, as if it were half-closed."""
+    async with wired_port(port) as etcd:
+        client = await etcd.connect("app")
+        headers = raw.header_block("Election.Observe", token=etcd.tokens["app"], **JAVA)
+        request = raw.encode_request("Election.Observe", {"name": b"e"})
+        stream = client.begin(headers, request, raw.END_STREAM)
+        await etcd.settle()
+        await port.kv.put("e/1", "the leader")
+        await async_wait_until(lambda: b"the leader" in client.read().data[stream], "it arrives")

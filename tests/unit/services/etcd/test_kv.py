@@ -24,8 +24,16 @@ from dkv_services.etcd.errors import INVALID_ARGUMENT, OUT_OF_RANGE, RESOURCE_EX
 from dkv_services.etcd.handlers import kv
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb
+from dkv_services.etcd.scheduler import TASK_OWNER
 from dkv_services.etcd.settings import PortSettings
-from tests.support.etcd.handlers import DENIED, CallError, expect_error
+from tests.support.etcd.handlers import (
+    DENIED,
+    CallError,
+    PortFixture,
+    as_port_client,
+    expect_error,
+    with_port,
+)
 from tests.support.etcd.messages import MessageDict, to_dict
 
 MOD = pb.Compare.MOD
@@ -64,13 +72,13 @@ class KvFixture:
         self.cluster = cluster
         self.run = runner.run
         self.admin = cluster.client()
-        self.clients = [cluster.async_client()]
+        self.clients = [as_port_client(cluster.async_client())]
         self.node = NodeView(self.clients[0], PortSettings("n1", "", Address("", 0)))
         self.run(self.node.initialize())
         self.call = RecordingCall(self.node, self.node.kv, 30)
 
     def act_as(self, **options: Any) -> None:
-        self.clients.append(self.cluster.async_client(**options))
+        self.clients.append(as_port_client(self.cluster.async_client(**options)))
         self.call = RecordingCall(self.node, self.clients[-1], 30)
 
     def invoke(self, handler: Any, **fields: Any) -> Any:
@@ -503,3 +511,23 @@ def test_a_revision_is_compacted_only_once(port: KvFixture) -> None:
         assert port.invoke(kv.compact, revision=revision).header.revision == 2
         assert port.error(kv.compact, revision=revision) == COMPACTED
     assert "future revision" in port.error(kv.compact, revision=3).message
+
+
+@pytest.mark.parametrize("port_count", [1, 3])
+def test_only_one_of_several_equal_compactions_succeeds(port_count: int) -> None:
+    @with_port
+    async def scenario(port: PortFixture) -> None:
+        calls = [port.new_call() for _ in range(port_count)]
+        for call in calls:
+            revision = (await kv.put(call, pb.PutRequest(key=b"k"))).header.revision
+        request = pb.CompactionRequest(revision=revision)
+        # With a time slice of zero, the port's messages leave after every step of a task.
+        with patch("dkv_services.etcd.scheduler.SLICE_S", 0):
+            TASK_OWNER.set(port.call.account)
+            outcomes = await asyncio.gather(
+                *[kv.compact(call, request) for call in 4 * calls], return_exceptions=True
+            )
+        errors = [(error.code, error.message) for error in outcomes if isinstance(error, Exception)]
+        assert errors == (len(outcomes) - 1) * [COMPACTED]
+
+    scenario()

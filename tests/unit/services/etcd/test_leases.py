@@ -264,3 +264,31 @@ async def test_concurrent_revokes_succeed_even_if_they_exceed_one_entry(
             *[leases.revoke(port.call, pb.LeaseRevokeRequest(ID=lease)) for lease in ids]
         )
     assert not (await port.kv.page()).items
+
+
+@with_port
+async def test_each_concurrent_revoke_reports_the_revision_of_its_deletion(
+    port: PortFixture,
+) -> None:
+    ids = range(1, 5)
+    for lease in ids:
+        await leases.grant(port.call, pb.LeaseGrantRequest(ID=lease, TTL=600))
+        await port.kv.put(f"k/{lease}", "", lease=lease)
+    replies = await asyncio.gather(
+        *[leases.revoke(port.call, pb.LeaseRevokeRequest(ID=lease)) for lease in ids]
+    )
+    async with port.kv.watch(prefix="k/", revision=6) as events:
+        deletions = [await anext(events) for _ in ids]
+    assert {event.key: event.mod_revision for event in deletions} == {
+        b"k/%d" % lease: reply.header.revision for lease, reply in zip(ids, replies, strict=True)
+    }
+
+
+@with_port
+async def test_lease_that_is_too_large_for_a_transaction_is_revoked(port: PortFixture) -> None:
+    """Only a restore creates such a lease. The limit is scaled to 20 keys."""
+    await leases.grant(port.call, pb.LeaseGrantRequest(ID=7, TTL=600))
+    await asyncio.gather(*[port.kv.put(f"k/{n}", "", lease=7) for n in range(30)])
+    with patch("dkv_actors.core.kv.entry_budget.MAX_IMPLICIT_KEYS", 20):
+        await leases.revoke(port.call, pb.LeaseRevokeRequest(ID=7))
+    assert (await leases.time_to_live(port.call, pb.LeaseTimeToLiveRequest(ID=7))).TTL == -1

@@ -187,7 +187,7 @@ async def test_oldest_key_is_found_on_any_page(port: PortFixture) -> None:
     waiter = await contend(port.call, 1)
     await port.wait_for_watches(1)
     await port.kv.delete_prefix("a/x")
-    await port.kv.delete_range("a/y")
+    await port.kv.delete_range("a/y", b"")
     assert (await waiter).key == b"a/1"
 
 
@@ -397,3 +397,13 @@ async def test_lock_calls_wait_only_once_behind_their_users_transactions(port: P
     async with limiter:
         assert len(await list_keys(port)) == len(requests)
     await acquisitions
+
+
+@with_port
+async def test_each_concurrent_unlock_reports_its_own_revision(port: PortFixture) -> None:
+    await port.kv.put("a", "")
+    await port.kv.put("b", "")
+    replies = await asyncio.gather(
+        *[locks.unlock(port.call, pb.UnlockRequest(key=key)) for key in (b"a", b"missing", b"b")]
+    )
+    assert [reply.header.revision for reply in replies] == [4, 4, 5]
