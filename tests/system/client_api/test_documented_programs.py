@@ -52,7 +52,7 @@ def test_readme_job_finishes_its_run_on_sigterm(examples: ExampleRunner, tmp_pat
     examples.unused.remove("example.py")
     program = tmp_path / "nightly.py"
     text = program.read_text().replace("0 4 * * *", "* * * * * *")
-    text = text.replace("cron=", "shutdown_timeout=0, cron=")
+    text = text.replace("cron=", "shutdown_timeout=0, seconds_first=True, cron=")
     program.write_text(text.replace("flush=True)", "flush=True); run.stopping.wait()"))
     replica = examples.start("nightly.py")
     assert read_line(replica)
