@@ -75,7 +75,8 @@ def restore(
             f"supported range (0 to {MAX_RESTORABLE_REVISION}); use an older backup, or copy the "
             "keys with `dkvctl export` and `dkvctl import`"
         )
-    with closing(DataDirectory(directory)) as data_directory, storage_errors(directory):
+    data_directory = DataDirectory(directory, create_parents=True)
+    with closing(data_directory), storage_errors(directory):
         restore_marker.create(directory)
         try:
             _fill_directory(data_directory, name, seed, summary, parts, generate_id(rng))
@@ -92,7 +93,7 @@ def begin_restore(directory: Path) -> None:
         Misconfigured: The directory may contain data.
         FatalError: The directory is in use or cannot be written.
     """
-    with closing(DataDirectory(directory)), storage_errors(directory):
+    with closing(DataDirectory(directory, create_parents=True)), storage_errors(directory):
         restore_marker.create(directory)
 
 

@@ -98,7 +98,7 @@ STALE_LOG = Log((1, 1, 1, 1, 1, 1, 1), committed=4, applied=4)  # Longer, but in
 
 
 def create_directory(directory: Path, log: Log) -> Path:
-    data_directory = DataDirectory(directory)
+    data_directory = DataDirectory(directory, create_parents=True)
     log_store = data_directory.log_store()
     watermark_store = data_directory.watermark_store()
     state_store = data_directory.state_store(7)

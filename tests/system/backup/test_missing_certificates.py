@@ -28,7 +28,11 @@ def test_missing_certificate_is_named_until_it_is_copied(cluster: Cluster, tmp_p
         result = run_dkv(command, source, flag, tmp_path / command, f"--certs={certs}", *options)
         assert result.returncode != 0
         assert f"copy n1.cert to {certs}" in result.stderr
-        assert {path.name for path in (tmp_path / command).iterdir()} == {"lock", "unfinished"}
+        assert {path.name for path in (tmp_path / command).iterdir()} == {
+            ".gitignore",
+            "lock",
+            "unfinished",
+        }
 
     # Like Compose's restore container, this one does not see the node's own certificate.
     result = restore(cluster, backup, "n1", f"--certs={certs}")

@@ -239,5 +239,9 @@ def test_restore_that_fails_leaves_no_data(shell: Shell) -> None:
         shell.run("dkv", *restore, preexec_fn=_limit_file_size).returncode
         == ExitCode.DISK_UNWRITABLE
     )
-    assert {path.name for path in (shell.directory / "n1.dkv").iterdir()} == {"lock", "unfinished"}
+    assert {path.name for path in (shell.directory / "n1.dkv").iterdir()} == {
+        ".gitignore",
+        "lock",
+        "unfinished",
+    }
     assert shell.run("dkv", *restore).returncode == 0

@@ -97,7 +97,11 @@ def test_a_raw_database_that_ends_with_a_huge_deletion(tmp_path: Path) -> None:
     file = tmp_path / "etcd/member/snap/db"
     with Cluster(tmp_path / "dkv", 1, secure=False, etcd="http") as store:
         assert "--skip-hash-check" in restore(store, file, "n1", "--insecure").stderr
-        assert {path.name for path in store.data_dir("n1").iterdir()} == {"lock", "unfinished"}
+        assert {path.name for path in store.data_dir("n1").iterdir()} == {
+            ".gitignore",
+            "lock",
+            "unfinished",
+        }
         result = restore(store, file, "n1", "--insecure", "--skip-hash-check")
         assert f"revision {last + 1}" in result.stderr
         with store.serve().etcd.grpc() as etcd:

@@ -12,10 +12,12 @@ The directory may contain:
     unfinished         marks a restore that has not completed (`restore`)
     *.damaged          corrupt files that the node did not need
     former/            old files, set aside when the node rejoined as a new member (`archive`)
+    .gitignore         hides the directory from git, unless it is shared with other files
 """
 
 import errno
 import os
+import shlex
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -26,6 +28,7 @@ from typing import NamedTuple
 from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
 from dkv._host.files import exists, list_matching, sync_directory
+from dkv._host.git import GITIGNORE, ignore_directory
 from dkv._host.shared_directories import check_directory, find_entry
 from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.runtime.storage.disk_space import FileDiskSpace, has_free_space
@@ -44,6 +47,7 @@ _NODE_FILE_PATTERNS = (
     "local_settings.db*",
     "crash-*.py",
 )
+_OWN_PATTERNS = (*_NODE_FILE_PATTERNS, "lock", "unfinished", "former")
 
 
 def list_node_files(directory: Path) -> list[Path]:
@@ -79,6 +83,27 @@ def _check_not_planted(directory: Path) -> None:
     for path in directory.glob("*"):
         if any(map(path.match, ("lock", "unfinished", *_NODE_FILE_PATTERNS))):
             find_entry(path)
+
+
+def _create_directory(directory: Path, *, parents: bool) -> None:
+    if not (parents or exists(directory.parent)):
+        parent = str(directory.parent)
+        raise FatalError(
+            ExitCode.DISK_UNWRITABLE,
+            f"cannot create data directory {directory}: {parent} does not exist; mount its "
+            f"volume, or check --data-dir. For a new node, run `mkdir -p {shlex.quote(parent)}`",
+        )
+    directory.mkdir(mode=0o700, parents=parents)
+    sync_directory(directory.parent)
+
+
+def _hide_from_git(directory: Path) -> None:
+    """Keep the node's files out of git, but none of the user's."""
+    patterns = (*_OWN_PATTERNS, GITIGNORE, "lost+found")
+    is_shared = any(not any(map(path.match, patterns)) for path in directory.iterdir())
+    # A user who names the directory "." works in it, even if it is still empty.
+    if not is_shared and directory != Path():
+        ignore_directory(directory)
 
 
 def check_no_node_files(directory: Path) -> None:
@@ -157,6 +182,8 @@ class DataDirectory:
         directory: The path, which is created if necessary.
         warn: Called with a message when a corrupt file has been renamed.
         wake: Called from a background thread when a commit of the state has completed.
+        create_parents: Whether to create missing parents too. A node must not: they may be on a
+            volume that is not mounted, and it would then start without its data.
 
     Attributes:
         path: The directory's path.
@@ -164,7 +191,7 @@ class DataDirectory:
         log: The log store, once `log_store` has opened it.
 
     Raises:
-        FatalError: The directory cannot be written, is in use, or has an older format.
+        FatalError: The directory cannot be created or written, is in use, or has an older format.
     """
 
     def __init__(
@@ -172,6 +199,8 @@ class DataDirectory:
         directory: Path,
         warn: Callable[[str], None] = lambda _message: None,
         wake: Callable[[], None] = lambda: None,
+        *,
+        create_parents: bool = False,
     ) -> None:
         if has_older_format(directory):
             raise older_format_error(directory)
@@ -191,8 +220,7 @@ class DataDirectory:
             if not has_log(directory):
                 _check_not_planted(directory)
             if not exists(directory):
-                directory.mkdir(mode=0o700, parents=True)
-                sync_directory(directory.parent)
+                _create_directory(directory, parents=create_parents)
             self._lock = open_lock(directory)
             self._acquire_lock()
             # The pid only improves an error message. On a full disk, the node must get far enough
@@ -201,6 +229,7 @@ class DataDirectory:
                 os.ftruncate(self._lock, 0)
                 os.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)
             self.guard.add(directory / "lock")
+            _hide_from_git(directory)
         except OSError as error:
             raise FatalError(
                 ExitCode.DISK_UNWRITABLE,

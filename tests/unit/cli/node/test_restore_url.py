@@ -54,7 +54,7 @@ def test_failure_leaves_only_the_mark(history: ScriptedHistory) -> None:
     history.append_segment()
     with pytest.raises(Misconfigured, match=r"revisions 4 to 5 are missing .* --to-revision 3 "):
         run("n1")
-    assert {path.name for path in Path("n1").iterdir()} == {"lock", "unfinished"}
+    assert {path.name for path in Path("n1").iterdir()} == {".gitignore", "lock", "unfinished"}
 
 
 def test_if_empty_skips_without_url_or_identity() -> None:

@@ -21,7 +21,7 @@ from dkv_actors.state_machine.state_check import check_store
 from dkv_services.backup.file_format import (
     BackupError,
 )
-from dkv_services.restore.new_directory import base_position, restore
+from dkv_services.restore.new_directory import base_position, begin_restore, restore
 from tests.support.backup.sample_backup import (
     BACKUP,
     SEED,
@@ -127,7 +127,11 @@ def test_failed_restore_leaves_only_the_mark(tmp_path: Path) -> None:
     corrupt[-1] ^= 1
     with pytest.raises(BackupError):
         restore_sample(tmp_path / "d", data=bytes(corrupt))
-    assert {path.name for path in (tmp_path / "d").iterdir()} == {"lock", "unfinished"}
+    assert {path.name for path in (tmp_path / "d").iterdir()} == {
+        ".gitignore",
+        "lock",
+        "unfinished",
+    }
     restore_sample(tmp_path / "d")
 
 
@@ -139,3 +143,10 @@ def test_node_does_not_start_from_a_state_without_a_log(tmp_path: Path) -> None:
         data_directory.log_store()
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     data_directory.close()
+
+
+def test_restore_creates_missing_parents(tmp_path: Path) -> None:
+    begin_restore(tmp_path / "a/b/n1")
+    restore_sample(tmp_path / "c/d/n1")
+    assert (tmp_path / "a/b/n1/unfinished").exists()
+    assert (tmp_path / "c/d/n1/log.db").exists()

@@ -145,3 +145,47 @@ def test_link_named_lock_is_not_followed(tmp_path: Path) -> None:
     with pytest.raises(FatalError, match="lock is a symbolic link"):
         DataDirectory(tmp_path)
     assert (tmp_path / "victim").read_text() == "kept"
+
+
+def test_missing_parent_is_not_created(tmp_path: Path) -> None:
+    with pytest.raises(FatalError) as caught:
+        DataDirectory(tmp_path / "not mounted/n1")
+    assert caught.value.exit_code is ExitCode.DISK_UNWRITABLE
+    assert f"`mkdir -p '{tmp_path}/not mounted'`" in str(caught.value)
+    assert list(tmp_path.iterdir()) == []
+
+
+def _list_visible_to_git(checkout: Path) -> list[str]:
+    subprocess.run(["git", "init", "--quiet", checkout], check=True)
+    command = ["git", "ls-files", "--others", "--exclude-standard"]
+    return subprocess.check_output(command, cwd=checkout, text=True).splitlines()
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [None, (), ("lost+found",), ("lock", "log.db", "former", "state.3.db.damaged")],
+    ids=["missing", "empty", "new volume", "older release"],
+)
+def test_directory_ignores_itself_even_when_set_aside(
+    tmp_path: Path, entries: tuple[str, ...] | None
+) -> None:
+    if entries is not None:
+        (tmp_path / "n1").mkdir()
+        for name in entries:
+            (tmp_path / "n1" / name).touch()
+    OpenStores(tmp_path / "n1").close()
+    (tmp_path / "n1").rename(tmp_path / "n1.old")
+    (tmp_path / "app.py").touch()
+    assert _list_visible_to_git(tmp_path) == ["app.py"]
+
+
+@pytest.mark.parametrize("is_written_later", [False, True])
+def test_files_of_the_user_stay_visible_to_git(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_written_later: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    if not is_written_later:
+        Path("app.py").touch()
+    OpenStores(Path() if is_written_later else tmp_path).close()
+    Path("app.py").touch()
+    assert "app.py" in _list_visible_to_git(tmp_path)
