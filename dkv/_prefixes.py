@@ -43,11 +43,17 @@ def is_bare(name: bytes) -> bool:
 
 
 def check_prefix(prefix: bytes, alternative: str = "") -> bytes:
-    """Return a prefix as plain bytes, or raise `Invalid` if it is a bare name.
+    """Refuse a bare name such as "db" as a prefix, because it would also reach "db2".
 
     Args:
         prefix: The prefix, which may be a `RawPrefix`.
         alternative: A further remedy for the message, as a sentence.
+
+    Returns:
+        The prefix as plain bytes.
+
+    Raises:
+        Invalid: The prefix is a bare name.
     """
     if is_bare(prefix):
         message = (

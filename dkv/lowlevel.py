@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from dkv import _timers
+from dkv._prefixes import check_prefix
 from dkv._protocol import ops
 from dkv.client import AsyncClient, Client
 from dkv.client._blocking.background_thread import BackgroundRunner
@@ -23,6 +24,7 @@ __all__ = [
     "Response",
     "TxnLease",
     "background_runner",
+    "check_prefix",
     "claim_loop",
     "create_task",
     "current_time",

@@ -38,7 +38,6 @@ from typing import TYPE_CHECKING, Any, Generic, Self, overload
 from dkv import lowlevel
 from dkv._host.process_identity import ProcessIdentity, current_process
 from dkv._missing_attribute import MissingAttribute
-from dkv._prefixes import check_prefix
 from dkv.client import (
     AsyncClient,
     AsyncWatch,
@@ -266,7 +265,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         on_stale: Callable[[bool], object] | None = None,
         stale_after: float = 10.0,
     ) -> None:
-        self._prefix = check_prefix(to_bytes(prefix))
+        self._prefix = lowlevel.check_prefix(to_bytes(prefix))
         super().__init__(kv, f"cache of {to_text(self._prefix)!r}")
         if not 0 < stale_after < math.inf:
             raise Invalid(

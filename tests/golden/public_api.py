@@ -115,6 +115,8 @@ def describe_python_client() -> Iterator[str]:
     exports = {name: getattr(module, name) for module in modules for name in module.__all__}
     for name, cls in exports.items():
         yield name
+        if name in ("DELETE", "RawPrefix"):  # These are markers without members of their own.
+            continue
         if cls is not NodeStatus:
             yield from (f"{name}.{attribute}" for attribute in _find_attributes(cls))
         if inspect.isfunction(cls):

@@ -34,6 +34,7 @@ from functools import partial
 from random import Random
 from typing import NamedTuple, Protocol
 
+from dkv._access_advice import complete_advice
 from dkv._errors import (
     Applied,
     Code,
@@ -450,7 +451,9 @@ class RetryEngine:
             for call in group.pending_calls():
                 if call.deadline_us <= cutoff_us:
                     # The write was never sent, so it certainly had no effect.
-                    failure = request_error(code, message, "no", leader)
+                    failure = request_error(
+                        code, complete_advice(message, call.packed), "no", leader
+                    )
                     self._complete_call(group, call, None, failure)
             if group.pending_count:
                 self.ready.append(group)

@@ -6,11 +6,11 @@ from typing import Any
 
 from dkv._errors import Misconfigured
 from dkv._prefixes import granted_ranges
+from dkv._protocol.scopes import KeyAccess
 from dkv._security.files import file_stem
 from dkv.client import AccessList, RangePermission, User
 from dkv.client._config.caller_identity import load_caller_identity, read_signed_certificate
 from dkv_actors.core.kv.access import ADMIN, BACKUP, BUILT_IN_ROLES, NO_RULES, format_range
-from dkv_actors.core.kv.access.advice import KeyAccess
 
 
 def find_user(rules: AccessList, name: str) -> User | None:

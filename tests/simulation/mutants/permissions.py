@@ -2,10 +2,11 @@
 
 from collections.abc import Callable
 
+from dkv._protocol import scopes
 from dkv._protocol.txn import TxnBody
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.kv import access
-from dkv_actors.core.kv.access import changes, permissions
+from dkv_actors.core.kv.access import changes
 from dkv_actors.core.kv.reads import list_leases, txn
 from dkv_actors.core.kv.state import State
 from dkv_actors.gateway import authorization
@@ -49,7 +50,7 @@ PERMISSIONS = (
         "sequential_put_needs_one_key",
         "A permission for one key allows sequential keys that start with it.",
         _attempt(bypasses.test_sequential_put_needs_its_whole_prefix),
-        (Edit(permissions, "_key_range", "op.sequential", "False"),),
+        (Edit(scopes, "key_range", "op.sequential", "False"),),
     ),
     Mutant(
         "only_the_gateway_checks_roles",

@@ -19,7 +19,7 @@ EXPORTS = {
         Watch AsyncWatch Lease AsyncLease ConnectionState background_work
         BaseLock Lock Permit Election LeaderPermit
         AsyncBaseLock AsyncLock AsyncPermit AsyncElection AsyncLeaderPermit
-        If Do Compare
+        If Do Compare RawPrefix DELETE
         Item Written Deleted Outcome Page Event Difference LeaseInfo SpaceRow
         AccessList User RangePermission Revocation ClusterInfo MemberInfo NodeStatus
         Code DkvError RequestError Rejected Uncertain Unavailable Denied Invalid Compacted
@@ -36,7 +36,7 @@ EXPORTS = {
     "dkv.testing": "MemoryCluster",
     "dkv.lowlevel": """
         BackgroundRunner background_runner create_task claim_loop current_time default_lock_value
-        AllOf TxnLease txn_lease ops Response wall_time sleep_until
+        AllOf TxnLease txn_lease ops Response wall_time sleep_until check_prefix
     """,
 }
 

@@ -87,6 +87,14 @@ def test_following_the_hint_permits_the_call(name: str) -> None:
         call(web)
 
 
+@pytest.mark.parametrize("name", ["put", "txn", "delete range", "lock", "queue"])
+def test_hint_names_the_keys_although_no_key_is_writable(name: str) -> None:
+    call, expected_command = CALLS[name]
+    with MemoryCluster() as cluster, pytest.raises(Denied) as caught:
+        call(cluster.client(name="web", role="reader", timeout=30))
+    assert re.findall("`dkvctl access ([^`]*)`", str(caught.value)) == [expected_command]
+
+
 def test_hint_for_many_keys_says_that_it_is_incomplete() -> None:
     with MemoryCluster() as cluster:
         web = cluster.client(name="web", write=["own/"], timeout=30)

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from dkv._protocol.ops import OPERATIONS, from_wire
 from dkv._protocol.schema import Argument, BuiltInRole, OperationKind, Scope
+from dkv._protocol.scopes import argument_scopes
 from dkv._protocol.txn import TARGETS, TxnBody, TxnCompare
 from dkv_actors.core.kv.access import NO_RULES
-from dkv_actors.core.kv.access.permissions import _argument_scopes
 from dkv_actors.core.messages.payloads import Caller
 
 _BYTES_THAT_ARE_NO_KEYS = {
@@ -73,7 +73,7 @@ def test_new_argument_without_scope_is_detected(argument: Argument) -> None:
 def test_new_operation_without_scope_is_detected_and_requires_access_to_all_keys() -> None:
     kind = OperationKind("read", BuiltInRole.READER, list, name="dump")
     assert find_undeclared(kind) == ["dump"]
-    assert _argument_scopes(kind) == (("", Scope.ALL),)
+    assert argument_scopes(kind) == (("", Scope.ALL),)
 
 
 def build_minimal_txns() -> list[TxnBody]:

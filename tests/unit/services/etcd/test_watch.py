@@ -13,7 +13,7 @@ import pytest
 from dkv._limits import MIB
 from dkv._protocol import ops
 from dkv._protocol.results import WatchResult
-from dkv.client import Do
+from dkv.client import Do, RawPrefix
 from dkv.testing import MemoryCluster
 from dkv_actors.core.kv.revision_gaps import Gap, RevisionGaps
 from dkv_services.etcd.budgets import ResourceAccount
@@ -349,7 +349,7 @@ async def test_revoked_grant_cancels_only_affected_watch(port: WatchFixture) -> 
 @pytest.mark.ci
 @with_watch_port
 async def test_many_watches_are_reauthorized_with_few_requests(port: WatchFixture) -> None:
-    stream = port.stream("app", read=["a/", "a0", "b/"])
+    stream = port.stream("app", read=["a/", RawPrefix("a0"), "b/"])
     for number in range(100):
         await stream.create(b"a/%d" % number)
     await stream.create(b"a/", range_end=b"a1")  # This range spans two grants.

@@ -88,7 +88,7 @@ class Reader:
     def __init__(self, store: Store, user: str) -> None:
         self.store = store
         self.user = user
-        self.stream = store.port.stream(user, read=PREFIXES)
+        self.stream = store.port.stream(user, read=map(RawPrefix, PREFIXES))
         self.watches: dict[int, Watch] = {}
         # Requests that await a response, with the store's revision when each was sent.
         self.pending_creates: deque[tuple[Watch, int]] = deque()

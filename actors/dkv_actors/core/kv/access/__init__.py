@@ -6,7 +6,7 @@ have permissions on key ranges. Permissions only add up, and everything else is 
     roles, users, revocations  helpers for the rows that `dkv._protocol.access` defines
     rules                      `Access`, the immutable rules in the replicated state
     permissions                what a set of roles permits, and what an operation needs
-    denials, advice            why a request is denied, and what would allow it
+    denials                    why a request is denied
     changes                    the operations that change the rules
 """
 

@@ -3,10 +3,11 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from dkv._access_advice import ADVICE_WITHOUT_KEYS, advise
 from dkv._host.text import quote_key
 from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.scopes import KeyAccess
 from dkv._protocol.txn import TARGETS
-from dkv_actors.core.kv.access.advice import KeyAccess, advise
 from dkv_actors.core.kv.access.roles import ADMIN, BACKUP
 from dkv_actors.core.messages.payloads import Caller, Credential
 
@@ -91,7 +92,7 @@ class MissingPermission(NamedTuple):
         """
         if self.keys is None:
             keys = "any key"
-            advice = f"An admin can allow it with `dkvctl access grant {self.name} --write PREFIX`"
+            advice = ADVICE_WITHOUT_KEYS.format(name=self.name)
         else:
             keys = format_range(*self.keys)
             advice = advise(self.name, missing or [KeyAccess(*self.keys, self.write)])

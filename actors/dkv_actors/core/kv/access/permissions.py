@@ -9,14 +9,12 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from itertools import islice
-from typing import Any
 
 from dkv._protocol import ops
 from dkv._protocol.ops import OPERATIONS
-from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.schema import BuiltInRole, Operation, OperationKind, Scope
+from dkv._protocol.scopes import SCOPES_BY_OPERATION, KeyAccess, key_range, needed_access
 from dkv._protocol.txn import TxnBody, TxnCompare
-from dkv_actors.core.kv.access.advice import KeyAccess
 from dkv_actors.core.kv.access.denials import Denial, ForeignLease, MissingPermission, MissingRole
 from dkv_actors.core.kv.access.roles import ADMIN, BACKUP, Roles
 
@@ -94,7 +92,7 @@ class Permissions:
         if not isinstance(op, Operation):
             return self._check_txn(name, op, may_use_lease)
         kind = op.kind
-        for argument, scope in _SCOPES_BY_OPERATION[kind.name]:
+        for argument, scope in SCOPES_BY_OPERATION[kind.name]:
             if scope is Scope.LEASE:
                 lease = getattr(op, argument)
                 if lease and may_use_lease and not may_use_lease(name, self, lease):
@@ -107,7 +105,7 @@ class Permissions:
                 if type(op) is ops.Copy and scope is Scope.SOURCE:
                     write = op.move
                 if write or not self.reads_all:
-                    start, end = _key_range(op, argument, scope)
+                    start, end = key_range(op, argument, scope)
                     if not self.covers(start, end, write):
                         return MissingPermission(
                             name, self._summary, kind.name, write, (start, end)
@@ -116,9 +114,8 @@ class Permissions:
         return self.check_kind(name, kind) if kind.name in self.denied_operations else None
 
     def missing(self, op: Operation | TxnBody) -> Iterator[KeyAccess]:
-        """Yield all access to keys that an operation lacks. `check` stops at the first."""
-        for part in op.parts() if isinstance(op, TxnBody) else (op,):
-            yield from (access for access in _needed_access(part) if not self.covers(*access))
+        """Return all access to keys that an operation lacks. `check` stops at the first."""
+        return (access for access in needed_access(op) if not self.covers(*access))
 
     def _check_txn(
         self, name: str, txn: TxnBody, may_use_lease: LeaseCheck | None
@@ -167,49 +164,3 @@ def _merge_ranges(ranges: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
         if not end:
             return bounds[:-1]
     return bounds
-
-
-def _argument_scopes(kind: OperationKind) -> tuple[tuple[str, Scope], ...]:
-    """Return the name and scope of each argument that needs a permission.
-
-    An operation that declares no scope is treated as accessing all keys.
-    """
-    scopes = []
-    for argument in kind.arguments:
-        scope = argument.scope or (Scope.ALL if argument.type is bytes else Scope.NOTHING)
-        if scope is not Scope.NOTHING:
-            scopes.append((argument.name, scope))
-    if kind.scope is not Scope.NOTHING and (kind.scope or not scopes):
-        scopes.append(("", Scope.ALL))
-    return tuple(scopes)
-
-
-_SCOPES_BY_OPERATION = {name: _argument_scopes(kind) for name, kind in OPERATIONS.items()}
-
-
-def _needed_access(part: Operation | TxnCompare) -> Iterator[KeyAccess]:
-    if isinstance(part, TxnCompare):
-        yield KeyAccess(part.key, part.key + b"\0" if part.end is None else part.end, write=False)
-        return
-    for argument, scope in _SCOPES_BY_OPERATION[part.kind.name]:
-        is_unset_lock = scope is Scope.LOCK and type(part) is ops.Watch and not part.lock
-        if scope is not Scope.LEASE and not is_unset_lock:
-            is_only_read = type(part) is ops.Copy and scope is Scope.SOURCE and not part.move
-            write = part.kind.route == "write" and not is_only_read
-            yield KeyAccess(*_key_range(part, argument, scope), write)
-
-
-def _key_range(op: Any, argument: str, scope: Scope) -> tuple[bytes, bytes]:
-    """Return the key range that an argument of an operation refers to."""
-    start = getattr(op, argument, b"")
-    if scope is Scope.KEY:
-        # A sequential put appends a suffix to its key.
-        is_prefix = type(op) is ops.Put and op.sequential
-        return start, end_of_prefix(start) if is_prefix else start + b"\0"
-    if scope is Scope.RANGE:
-        return start, op.end
-    if scope in (Scope.PREFIX, Scope.SOURCE):
-        return start, end_of_prefix(start)
-    if scope is Scope.LOCK:
-        return start + b"/", end_of_prefix(start + b"/")
-    return b"", b""

@@ -4,31 +4,28 @@ import re
 import shlex
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import NamedTuple
 
 from dkv._ids import personal_role
+from dkv._limits import MAX_TXN_PARTS, MAX_VALUE_BYTES, RequestLimits
+from dkv._packing import unpack
 from dkv._prefixes import is_bare
+from dkv._protocol import ops
+from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.scopes import KeyAccess, needed_access
+from dkv._protocol.txn import decode_txn
+from dkv._protocol.validation import Validator
+from dkv._release import CURRENT_RELEASE
 
+# The advice for a user who may not write any key, and whose request names none.
+ADVICE_WITHOUT_KEYS = "An admin can allow it with `dkvctl access grant {name} --write PREFIX`"
+_ADVICE_WITHOUT_KEYS_PATTERN = re.compile(ADVICE_WITHOUT_KEYS.format(name=r"(\S+)"))
 _MAX_GRANTS = 16
 _MAX_ARGUMENT_BYTES = 256
 # A lock's key ends with a lease ID, so granting that key would not help the next attempt.
 _LEASE_ID = re.compile(rb"(?<=/)[0-9a-f]{12,16}\Z")
 # A recipe uses several prefixes under its name, so granting one would only lead to the next denial.
 _RECIPE_SUBPREFIX = re.compile(rb"(?<=/)\.(?:semaphore|rwlock|jobs|claims|attempts|workers)/")
-
-
-class KeyAccess(NamedTuple):
-    """Read or write access to the keys in [start, end). An empty `end` means unbounded."""
-
-    start: bytes
-    end: bytes
-    write: bool
-
-    def includes(self, other: "KeyAccess") -> bool:
-        """Return whether this permits everything that `other` does."""
-        is_covering = self.start <= other.start and (not self.end or b"" < other.end <= self.end)
-        return is_covering and self.write >= other.write
 
 
 def advise(name: str, missing: Iterable[KeyAccess]) -> str:
@@ -47,6 +44,22 @@ def advise(name: str, missing: Iterable[KeyAccess]) -> str:
         grants = [*(other for other in grants if not grant.includes(other)), grant]
     commands = " and ".join(f"`dkvctl access {command}`" for command in _commands(name, grants))
     return f"An admin can allow {goal} with {commands}"
+
+
+def complete_advice(message: str, packed_op: bytes) -> str:
+    """Put a write's keys into the denial of its session, which the node has sent without them."""
+    match = _ADVICE_WITHOUT_KEYS_PATTERN.search(message)
+    if match is None:
+        return message
+    validator = Validator(RequestLimits(MAX_VALUE_BYTES, MAX_TXN_PARTS), CURRENT_RELEASE.level)
+    try:
+        op = validator.parse(unpack(packed_op, use_list=False))
+        request = decode_txn(op.body, validator) if isinstance(op, ops.Txn) else op
+    except InvalidRequestError:
+        return message
+    # The user may already have the read access that the request needs.
+    writes = [access for access in needed_access(request) if access.write]
+    return message.replace(match[0], advise(match[1], writes)) if writes else message
 
 
 def _widen(access: KeyAccess) -> KeyAccess:
