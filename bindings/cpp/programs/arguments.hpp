@@ -1,6 +1,7 @@
 // Command-line options shared by the test programs: endpoints and credentials.
 #pragma once
 
+#include <algorithm>
 #include <cstdlib>
 #include <iostream>
 #include <map>
@@ -19,10 +20,11 @@ inline std::string environment(const char* name) {
   return value ? value : "";
 }
 
-inline std::vector<std::string> read_endpoints(const std::string& text) {
+inline std::vector<std::string> read_endpoints(std::string text) {
+  std::ranges::replace(text, ',', ' ');
   std::vector<std::string> endpoints;
   std::istringstream addresses(text);
-  for (std::string address; std::getline(addresses, address, ',');) endpoints.push_back(address);
+  for (std::string address; addresses >> address;) endpoints.push_back(address);
   return endpoints;
 }
 

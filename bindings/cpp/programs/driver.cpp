@@ -111,7 +111,8 @@ std::string run_watch(dkv::Client& kv, const Command& command) {
 std::string execute(dkv::Client& kv, HeldResources& held, const Command& command) {
   const auto op = command.text("op");
   const auto key = command.bytes("key");
-  const auto expected = command.integer("expected");
+  const auto revision = command.integer("expected");
+  const auto expected = revision ? dkv::Expected(*revision) : dkv::Expected();
   const bool session = command.text("session") != "false";
   if (op == "txn") return run_txn(kv, held, command);
   if (op == "watch") return run_watch(kv, command);

@@ -74,10 +74,6 @@ Kind kind_of(const std::string& name) {
 
 Kind kind_of_write(bool session) { return session ? Kind::session_write : Kind::sessionless_write; }
 
-Argument or_default(const std::optional<std::int64_t>& value) {
-  return value ? Argument(*value) : nullptr;
-}
-
 // Appends optional arguments without trailing nils, because an older cluster rejects arguments that
 // it does not know, even if they are nil.
 Arguments with_optional(Arguments arguments, Arguments optional) {
@@ -153,19 +149,24 @@ std::future<Value> Client::start(std::string name, Arguments arguments, const Ca
 
 std::future<Response> Client::call_async(std::string name, Arguments arguments,
                                          CallOptions options) {
+  const bool has_end =
+      arguments.size() > 1 && !std::holds_alternative<std::nullptr_t>(arguments[1]);
+  if (name == "delete_range" && !has_end)
+    bad_request(
+        "`delete_range` needs its end; pass \"\" to delete all keys from the start onwards");
   return start<Response>(std::move(name), std::move(arguments), options,
                          [](const Response& response) { return response; });
 }
 
 std::future<Written> Client::put_async(std::string key, std::string value, PutOptions options) {
-  auto arguments = with_optional({std::move(key), std::move(value), or_default(options.expected)},
+  auto arguments = with_optional({std::move(key), std::move(value), options.expected.argument()},
                                  {if_set(options.lease), if_set(options.ignore_lease)});
   return start<Written>("put", std::move(arguments),
                         {options.timeout, kind_of_write(options.session)}, read_written);
 }
 
 std::future<Deleted> Client::erase_async(std::string key, EraseOptions options) {
-  return start<Deleted>("delete", {std::move(key), or_default(options.expected)},
+  return start<Deleted>("delete", {std::move(key), options.expected.argument()},
                         {options.timeout, kind_of_write(options.session)}, read_deleted);
 }
 

@@ -4,6 +4,7 @@
 #include <sys/stat.h>
 
 #include <algorithm>
+#include <cctype>
 #include <cerrno>
 #include <ctime>
 #include <fstream>
@@ -163,20 +164,41 @@ auto with_error_context(const std::string& subject, Read read) {
   }
 }
 
+// Drops a byte order mark, and rejects UTF-16, which is full of null bytes.
+std::string decode_text(std::string_view bytes, const std::string& name) {
+  constexpr auto byte_order_mark = "\xef\xbb\xbf"sv;
+  if (bytes.find('\0') != std::string_view::npos)
+    reject(name + " is not UTF-8 text; convert it to UTF-8 if it is in another encoding, such as "
+                  "the UTF-16 of Windows PowerShell's `>`");
+  if (bytes.starts_with(byte_order_mark)) bytes.remove_prefix(byte_order_mark.size());
+  return std::string(bytes);
+}
+
+std::string quote_for_shell(const std::string& path) {
+  const auto is_safe = [](unsigned char byte) {
+    return std::isalnum(byte) || "/._-"sv.find(byte) != std::string_view::npos;
+  };
+  if (std::ranges::all_of(path, is_safe)) return path;
+  std::string quoted = "'";
+  for (const char byte : path) quoted += byte == '\'' ? "'\\''" : std::string(1, byte);
+  return quoted + "'";
+}
+
 std::string read_file(const std::string& path, std::size_t bytes_max) {
   std::ifstream file(path, std::ios::binary);
   // Opening a pipe waits for its writer, so a signal can interrupt it.
   while (!file && errno == EINTR) file.open(path, std::ios::binary);
-  if (!file) {
+  std::string bytes(bytes_max + 1, '\0');
+  file.read(bytes.data(), static_cast<std::streamsize>(bytes.size()));
+  if (!file.is_open() || file.bad()) {
     const auto reason = std::generic_category().message(errno);
     reject("cannot read " + redact(path) + ": " + reason);
   }
-  std::ostringstream text;
-  text << file.rdbuf();
-  if (text.str().size() > bytes_max)
+  bytes.resize(static_cast<std::size_t>(file.gcount()));
+  if (bytes.size() > bytes_max)
     reject(path + " is too large (over " + std::to_string(bytes_max) +
            " bytes); check that it is the right file");
-  return text.str();
+  return decode_text(bytes, path);
 }
 
 std::string decrypt_key(const std::string& key_data, const std::string& salt, std::uint64_t ops,
@@ -204,7 +226,7 @@ std::string read_private_file(const std::string& path, std::size_t bytes_max) {
   struct stat status{};
   if (stat(path.c_str(), &status) == 0 && (status.st_mode & (status.st_uid == 0 ? 037 : 077)) != 0)
     reject(path + " contains a private key but is accessible to other users; run `chmod 600 " +
-           path + "`");
+           quote_for_shell(path) + "`");
   return read_file(path, bytes_max);
 }
 
@@ -267,6 +289,7 @@ std::vector<std::string> parse_endpoints(const std::string& text) {
   std::istringstream lines(text);
   int count = 0;
   for (std::string line; std::getline(lines, line);) {
+    line.erase(0, line.find_first_not_of(" \t"));
     if (!line.starts_with(label)) continue;
     if (++count > 1)
       reject("multiple `endpoints:` lines; list all endpoints on one line, separated by commas");
@@ -335,14 +358,16 @@ Credentials read_credentials(const std::string& trust_path, const std::string& c
 }
 
 bool is_bundle_text(const std::string& bundle) {
-  return bundle.find("-----BEGIN ") != std::string::npos;
+  // Text in UTF-16 has null bytes, which no path has.
+  return bundle.find("-----BEGIN ") != std::string::npos || bundle.find('\0') != std::string::npos;
 }
 
 Credentials read_bundle(const std::string& bundle, const std::string& passphrase,
                         std::int64_t now) {
   const bool is_text = is_bundle_text(bundle);
-  const auto text = is_text ? bundle : read_private_file(bundle, bundle_text_bytes_max);
   const std::string name = is_text ? "the bundle text" : bundle;
+  const auto text =
+      is_text ? decode_text(bundle, name) : read_private_file(bundle, bundle_text_bytes_max);
   std::string_view rest = text;
   const auto take = [&](const std::string& label) {
     return Source{name, with_error_context(name, [&] { return take_block(rest, label); })};

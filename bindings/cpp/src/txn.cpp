@@ -1,9 +1,16 @@
 #include "dkv/txn.hpp"
 
+#include <algorithm>
+
 #include "results.hpp"
 #include "wire.hpp"
 
 namespace dkv {
+namespace {
+
+constexpr int depth_max = 16;
+
+}  // namespace
 
 Compare::Compare(const char* target, const char* relation,
                  const std::variant<std::int64_t, std::string>& operand, const Keys& keys) {
@@ -40,7 +47,19 @@ Do Do::put(std::string key, std::string value, std::int64_t lease) {
 
 Do Do::erase(std::string key) { return Do(pack({Text{"delete"}, std::move(key)})); }
 
-Do Do::erase(Range range) { return Do(pack({Text{"delete_range"}, range.start, range.end})); }
+Do Do::erase(Range range) {
+  // A prefix of only 0xff bytes has no end, but reaches no other keys.
+  if (range.end.empty() && (range.start.empty() || !prefix(range.start).end.empty()))
+    throw Rejected(Failure::not_applied(
+        "bad_request",
+        "the range to erase lacks its end; set it, or pass `dkv::prefix(prefix)`. To delete all "
+        "keys from the start onwards, use `Do::erase_from(start)`"));
+  return Do(pack({Text{"delete_range"}, range.start, range.end}));
+}
+
+Do Do::erase_from(std::string start) {
+  return Do(pack({Text{"delete_range"}, std::move(start), std::string()}));
+}
 
 Do Do::add(std::string key, std::int64_t by) { return Do(pack({Text{"add"}, std::move(key), by})); }
 
@@ -81,12 +100,14 @@ Do Do::txn(Txn txn) {
   }
   auto parts = pack_array(count, compares);
   bool writes = false;
+  int depth = 1;
   const auto add_branch = [&](const std::vector<Do>& branch) {
     std::vector<Decoder> decoders;
     std::string operations;
     for (const auto& operation : branch) {
       operations += operation.packed_;
       writes = writes || operation.writes_;
+      depth = std::max(depth, operation.depth_ + 1);
       decoders.push_back(operation.decode_);
     }
     parts += pack_array(branch.size(), operations);
@@ -94,6 +115,10 @@ Do Do::txn(Txn txn) {
   };
   auto then = add_branch(txn.then);
   auto otherwise = add_branch(txn.otherwise);
+  if (depth > depth_max)
+    throw Rejected(Failure::not_applied(
+        "txn_too_large",
+        "transaction is nested more than " + std::to_string(depth_max) + " levels deep"));
   auto decode = [then = std::move(then), otherwise = std::move(otherwise)](
                     const msgpack::object& result, std::int64_t revision) {
     const auto [succeeded, results] = elements<bool, std::vector<msgpack::object>>(result);
@@ -107,6 +132,7 @@ Do Do::txn(Txn txn) {
   auto body = pack_array(3, parts);
   Do operation(pack({Text{"txn"}, body}), writes, std::move(decode));
   operation.body_ = std::move(body);
+  operation.depth_ = depth;
   return operation;
 }
 

@@ -85,6 +85,9 @@ void test_transactions(dkv::Client& kv) {
     check(error.failure().txn_index == 1 && kv.get("t/a"),
           "the error has the operation's index, and nothing is applied");
   }
+  kv.txn({.then = {Do::put("~a", ""), Do::put("~b", ""), Do::put("~c", "")}});
+  check(kv.txn({.then = {Do::erase_from("~b")}}).results[0].number() == 2 && kv.erase("~a"),
+        "erase_from deletes all later keys");
   check(kv.txn({.then = {Do::erase(dkv::prefix("t/"))}}).results[0].number() == 2,
         "a range delete returns the key count");
 }

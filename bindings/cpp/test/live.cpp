@@ -80,7 +80,7 @@ void test_long_poll(dkv::Client& kv) {
 }
 
 void test_size_limits(dkv::Client& kv) {
-  for (const auto bytes : {2 << 20, 8 << 20})
+  for (const auto bytes : {2 << 20, 20 << 20})
     check(error_code_of<dkv::Rejected>([&] { kv.put("big", std::string(bytes, 'x')); }) ==
               "too_large",
           "an oversized value is rejected");

@@ -310,6 +310,17 @@ void key_must_be_private_and_match_the_certificate() {
   check(read(directory.file("old.cert", ca.certificate("writer", public_key, 1, now - 9, now - 1)),
              key) == "credentials",
         "an expired certificate");
+  const auto exposed = directory.file("Ada's $app.key", key_text(secret), 0644);
+  auto advice = error_message_of<dkv::Rejected>(
+      [&] { dkv::read_credentials(trust, app, exposed, "", now); });
+  advice = advice.substr(advice.find('`') + 1);
+  advice.pop_back();
+  check(std::system(advice.c_str()) == 0 && read(app, exposed) == "no error",
+        "the advised command works for any path: " + advice);
+  check(error_message_of<dkv::Rejected>([&] {
+          dkv::read_credentials(trust, "/dev/zero", key, "", now);
+        }).starts_with("credentials: /dev/zero is too large"),
+        "an endless file");
   check(read(app, "/nowhere") == "credentials", "a missing key file");
   const auto encrypted = directory.file("locked.key", encrypted_key_text(secret, "open sesame"));
   check(read(app, encrypted, "open sesame") == "no error", "an encrypted key, and its passphrase");
@@ -351,6 +362,18 @@ void bundles_are_validated() {
   check(read(client_certificate + encrypted_key_text(secret, "open sesame") + trust).secret_key ==
             secret,
         "a bundle with an encrypted key");
+  for (const auto* start : {"\xef\xbb\xbf", " \t"}) {
+    const auto text = start + line + client_certificate + key + trust;
+    check(read(text).endpoints == credentials.endpoints &&
+              dkv::read_bundle(text, "", now).endpoints == credentials.endpoints,
+          "endpoints after a byte order mark or indentation");
+  }
+  auto utf16 = "\xff\xfe"s;
+  for (const char character : bundle) utf16 += {character, '\0'};
+  check_rejected(utf16, "is not UTF-8 text");
+  check(error_message_of<dkv::Rejected>([&] { dkv::read_bundle(utf16, "", now); })
+            .starts_with("credentials: the bundle text is not UTF-8 text"),
+        "the text of a bundle in UTF-16");
   check_rejected(bundle, "chmod 600", 0644);
   if (geteuid() == 0)
     check(read(bundle, 0640).secret_key == secret, "root's group may read it");
@@ -397,6 +420,45 @@ void timeouts_name_the_duration_and_the_endpoint() {
         "unexpected timeout message: " + error);
 }
 
+void an_empty_optional_is_no_expected_revision() {
+  const auto check_type = []<typename Expected>(Expected) {
+    check(std::is_convertible_v<int, Expected> &&
+              !std::is_convertible_v<std::optional<std::int64_t>, Expected> &&
+              !std::is_convertible_v<std::nullopt_t, Expected>,
+          "`expected` takes a number, but no optional");
+  };
+  check_type(dkv::PutOptions{}.expected);
+  check_type(dkv::EraseOptions{}.expected);
+}
+
+void deleting_a_range_needs_its_end() {
+  const auto erase = [](const dkv::Range& range) {
+    return error_code_of<dkv::Rejected>([&] { dkv::Do::erase(range); });
+  };
+  check(erase({.start = "a"}) == "bad_request", "a range without an end");
+  check(erase({}) == "bad_request", "a default range");
+  check(erase({"a", "b"}) == "no error", "a range with an end");
+  check(erase(dkv::prefix("\xff")) == "no error", "a prefix that has no end");
+  dkv::Client kv({.endpoints = {"127.0.0.1:1"}, .insecure = true, .timeout = dkv::Milliseconds(1)});
+  const auto call = [&](const dkv::Arguments& arguments) {
+    return error_code_of<dkv::Rejected>([&] { kv.call("delete_range", arguments); });
+  };
+  check(call({"a"}) == "bad_request" && call({"a", nullptr, 5}) == "bad_request",
+        "a call without an end");
+  check(call({"a", ""}) == "timeout", "a call with an empty end is sent");
+}
+
+void nesting_is_limited() {
+  const auto nest = [](int levels) {
+    return error_code_of<dkv::Rejected>([&] {
+      auto operation = dkv::Do::get("k");
+      for (int level = 0; level < levels; ++level)
+        operation = dkv::Do::txn({.otherwise = {operation}});
+    });
+  };
+  check(nest(16) == "no error" && nest(17) == "txn_too_large", "at most 16 levels");
+}
+
 // Without a cursor, a long poll would not detect that the cluster was recreated.
 void a_poll_waits_only_with_a_cursor() {
   dkv::Poller poller(nullptr, dkv::key("k"), 5);
@@ -441,6 +503,9 @@ int main() {
   bundles_are_validated();
   host_names_are_resolved();
   timeouts_name_the_duration_and_the_endpoint();
+  an_empty_optional_is_no_expected_revision();
+  deleting_a_range_needs_its_end();
+  nesting_is_limited();
   a_cause_is_logged_once_it_persists_and_then_once_a_minute();
   return report_results();
 }

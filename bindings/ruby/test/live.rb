@@ -18,13 +18,10 @@ class LiveTest < Minitest::Test
 
   def teardown = @kv.close
 
-  def test_expected_nil_warns_once_for_each_line
-    assert_silent { @kv.put("unchecked", "a") }
-    warning = /\A[^\n]*live\.rb:\d+: warning: `expected: nil` is deprecated[^\n]*\n\z/
-    assert_output("", warning) { 2.times { @kv.put("unchecked", "b", expected: nil) } }
-    assert_equal "b", @kv.get("unchecked").value
-    assert_output("", warning) { @kv.delete("unchecked", expected: nil) }
-    assert_silent { assert_nil @kv.delete("unchecked") }
+  def test_a_write_without_expected_is_unconditional
+    2.times { @kv.put("unchecked", "a") }
+    assert_equal 2, @kv.get("unchecked").version
+    assert_equal 1, @kv.delete("unchecked").count
   end
 
   def test_keys

@@ -331,6 +331,37 @@ class KeyTest < Minitest::Test
     assert_equal SECRET, bundle(certificate, encrypted_key("sesame"), trust).secret_key
   end
 
+  def bundle_text = "endpoints: a:1\n#{File.read(@app)}#{key}#{File.read(@trust)}"
+
+  def test_a_bundle_may_have_a_byte_order_mark_crlf_or_indentation
+    texts = ["\uFEFF#{bundle_text}", bundle_text.gsub("\n", "\r\n"), bundle_text.gsub(/^/, " \t")]
+    texts.each do |text|
+      [bundle(text), Dkv::Credentials.bundle(text, now: NOW)].each do |read|
+        assert_equal [["a:1"], SECRET], [read.endpoints, read.secret_key]
+      end
+    end
+  end
+
+  def test_another_encoding_is_named_as_the_cause
+    ["\uFEFF#{bundle_text}".encode("UTF-16LE").b, bundle_text.encode("UTF-16BE")].each do |text|
+      assert_bundle_rejected("is not UTF-8 text.*UTF-16", text)
+      error = assert_raises(Dkv::Rejected) { Dkv::CredentialSource.bundle(text, nil) }
+      assert_includes error.message, "the bundle text is not UTF-8 text"
+    end
+    assert_rejected(/wide\.key is not UTF-8/, @app, file("wide.key", key.encode("UTF-16LE")))
+  end
+
+  def test_an_endless_file_is_refused
+    assert_rejected(%r{/dev/zero is too large \(over 4096 bytes}, "/dev/zero", file("app.key", key))
+  end
+
+  def test_the_advised_command_works_for_any_path
+    path = file("Ada's $app.key", key, 0o644)
+    advice = assert_raises(Dkv::Rejected) { read(@app, path) }.message[/`(.*)`/, 1]
+    assert system(advice)
+    assert_equal SECRET, read(@app, path).secret_key
+  end
+
   def test_neither_inspect_nor_the_cause_of_an_error_shows_the_key
     refute_includes read(@app, file("app.key", key)).inspect, SECRET.inspect
     error = assert_raises(Dkv::Rejected) { read(@app, key) }
@@ -432,6 +463,46 @@ class ArgumentTest < Minitest::Test
       assert_equal "the start of a key range must be a String, not Integer", error.message
       error = assert_raises(TypeError) { t.then.list("secret") }
       assert_equal "keys must be a Range, not String", error.message
+    end
+  end
+
+  def test_expected_nil_is_refused
+    Dkv::Client.open("127.0.0.1:1", insecure: true) do |kv|
+      [-> { kv.put_async("k", "v", expected: nil) }, -> { kv.delete_async("k", expected: nil) }]
+        .each { |call| assert_includes assert_raises(TypeError, &call).message, "pass 0" }
+    end
+  end
+
+  def deletion(keys, **options)
+    Dkv::Transaction.new { |t| t.then.delete(keys, **options) }.then.operations.first
+  end
+
+  def test_deleting_an_open_range_needs_consent
+    ["a"..nil, nil..."b", nil..nil, Dkv.prefix("")].each do |keys|
+      assert_includes assert_raises(ArgumentError) { deletion(keys) }.message, "unbounded: true"
+    end
+    assert_equal ["delete_range", "a", ""], deletion("a"..nil, unbounded: true)
+    assert_equal ["delete_range", "\xff".b, ""], deletion(Dkv.prefix("\xff"))
+  end
+
+  def test_a_call_of_delete_range_needs_its_end
+    Dkv::Client.open("127.0.0.1:1", insecure: true, timeout: 0.01) do |kv|
+      { [] => "bad_request", [nil, 5] => "bad_request", ["".b] => "timeout" }.each do |rest, code|
+        error = assert_raises(Dkv::Rejected) { kv.call("delete_range", "a".b, *rest) }
+        assert_equal code, error.code
+      end
+    end
+  end
+
+  def nest(transaction, levels)
+    transaction.then.transaction { |inner| nest(inner, levels - 1) } if levels > 1
+  end
+
+  def test_a_transaction_that_is_nested_too_deeply_is_refused
+    Dkv::Transaction.new { |t| nest(t, 16) }
+    [17, 100_000].each do |levels|
+      error = assert_raises(Dkv::Rejected) { Dkv::Transaction.new { |t| nest(t, levels) } }
+      assert_equal "txn_too_large", error.code
     end
   end
 

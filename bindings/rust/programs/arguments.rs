@@ -11,10 +11,11 @@ use dkv::{Client, Credentials};
 
 pub fn client() -> dkv::Result<Client> {
     let env_var = |name: &str| env::var(name).unwrap_or_default();
-    let endpoints: Vec<_> = env_var("DKV_ENDPOINTS").split(',').map(String::from).collect();
+    let addresses = env_var("DKV_ENDPOINTS").replace(',', " ");
+    let endpoints: Vec<_> = addresses.split_whitespace().collect();
     let client = if env_var("DKV_INSECURE") == "1" {
         Client::connect_insecure(endpoints)?
-    } else if env_var("DKV_KEY").is_empty() && env_var("DKV_ENDPOINTS").is_empty() {
+    } else if env_var("DKV_KEY").is_empty() && endpoints.is_empty() {
         Client::from_bundle(env_var("DKV_BUNDLE"))?
     } else if env_var("DKV_KEY").is_empty() {
         Client::connect(endpoints, Credentials::read_bundle(env_var("DKV_BUNDLE"))?)?
@@ -23,7 +24,8 @@ pub fn client() -> dkv::Result<Client> {
         let certificate = env_var("DKV_CERTIFICATE");
         Client::connect(endpoints, Credentials::read(trust, certificate, env_var("DKV_KEY"))?)?
     };
-    let timeout_ms = env_var("DKV_TIMEOUT_MS").parse().unwrap_or(5000);
+    let timeout_ms = env::var("DKV_TIMEOUT_MS")
+        .map_or(5000, |it| it.parse().expect("DKV_TIMEOUT_MS should be an integer"));
     Ok(client.with_timeout(Duration::from_millis(timeout_ms)))
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rmpv::Value;
 
 use crate::client::Client;
-use crate::error::Result;
+use crate::error::{Failure, Result, Retry};
 use crate::message::{Message, Repeat};
 use crate::pending::{self, Convert, Pending, Response};
 use crate::wire::{bytes, elements, text};
@@ -38,6 +38,8 @@ pub struct Call<'a, T> {
     node: Option<u64>,
     is_cleanup: bool,
     after_earlier_writes: bool,
+    /// Why the call fails without being sent.
+    rejection: Option<Failure>,
     convert: Convert<T>,
 }
 
@@ -54,6 +56,7 @@ impl<'a, T> Call<'a, T> {
             node: None,
             is_cleanup: false,
             after_earlier_writes: false,
+            rejection: None,
             convert,
         }
     }
@@ -71,6 +74,11 @@ impl<'a, T> Call<'a, T> {
     /// Holds the write back until the session's earlier writes have ended.
     pub(crate) fn after_earlier_writes(self) -> Self {
         Call { after_earlier_writes: true, ..self }
+    }
+
+    /// Makes the call fail without being sent.
+    pub(crate) fn reject(self, code: &str, reason: impl Into<String>) -> Self {
+        Call { rejection: Some(Failure::new(code, Retry::Never, reason)), ..self }
     }
 
     /// Appends an argument: bytes, a string, an integer or a bool. [`Value::Nil`] selects the
@@ -93,7 +101,13 @@ impl<'a, T> Call<'a, T> {
     }
 
     /// Sends the request without blocking, and returns a future for its result.
-    pub fn send(self) -> Pending<T> {
+    pub fn send(mut self) -> Pending<T> {
+        let has_end = self.operation.get(2).is_some_and(|it| !it.is_nil());
+        if self.operation[0].as_str() == Some("delete_range") && !has_end {
+            let reason = "`delete_range` needs its end; \
+                pass empty bytes to delete all keys from the start onwards";
+            self = self.reject("bad_request", reason);
+        }
         let (promise, pending) = pending::pair(self.convert);
         let deadline = Instant::now() + self.timeout.min(TIMEOUT_MAX);
         let mut message = Message::new(self.operation, self.repeat, deadline, promise);
@@ -101,7 +115,10 @@ impl<'a, T> Call<'a, T> {
         message.node = self.node;
         message.is_cleanup = self.is_cleanup;
         message.after_earlier_writes = self.after_earlier_writes;
-        self.client.submit(message);
+        match self.rejection {
+            None => self.client.submit(message),
+            rejection => message.fail(rejection),
+        }
         pending
     }
 

@@ -5,7 +5,9 @@ use std::time::Duration;
 use rmpv::Value;
 
 use super::Client;
+use crate::call::Call;
 use crate::error::Error;
+use crate::txn::{Op, Txn};
 use crate::waiting::{block, Latch};
 use crate::wire::{pack, PROTOCOL};
 
@@ -30,6 +32,32 @@ fn a_forked_child_rejects_calls_and_exits() {
         }
         let mut status = -1;
         assert_eq!((waitpid(child, &mut status, 0), status), (child, 0));
+    }
+}
+
+/// Returns `timeout` if the client tried to send the call.
+fn rejection_code<T>(call: Call<'_, T>) -> String {
+    match call.timeout(Duration::from_millis(1)).wait() {
+        Err(Error::Rejected(failure)) => failure.code.clone(),
+        _ => panic!("the call was not rejected"),
+    }
+}
+
+#[test]
+fn a_call_of_delete_range_needs_its_end() {
+    let kv = Client::connect_insecure(["127.0.0.1:1"]).unwrap();
+    let call = || kv.call("delete_range").with(&b"a"[..]);
+    assert_eq!(rejection_code(call()), "bad_request");
+    assert_eq!(rejection_code(call().with(Value::Nil).with(5)), "bad_request");
+    assert_eq!(rejection_code(call().with(&b""[..])), "timeout");
+}
+
+#[test]
+fn a_transaction_that_is_nested_too_deeply_is_rejected() {
+    let kv = Client::connect_insecure(["127.0.0.1:1"]).unwrap();
+    for (levels, code) in [(16, "timeout"), (17, "txn_too_large"), (100_000, "txn_too_large")] {
+        let txn = (1..levels).fold(Txn::new(), |inner, _| Txn::new().otherwise(Op::txn(inner)));
+        assert_eq!(rejection_code(kv.txn(txn)), code);
     }
 }
 

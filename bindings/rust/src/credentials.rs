@@ -4,6 +4,7 @@
 //! ignored. Times are Unix seconds.
 
 use std::fs;
+use std::io::Read;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -55,14 +56,14 @@ impl Credentials {
         let path = bundle.as_ref();
         check_not_empty(&[path])?;
         let path_or_text = path.to_string_lossy();
-        if path_or_text.contains("-----BEGIN ") {
-            return Self::parse_bundle(&path_or_text, "the bundle text", passphrase);
+        // Text in UTF-16 has null bytes, which no path has.
+        if path_or_text.contains("-----BEGIN ") || path_or_text.contains('\0') {
+            let name = "the bundle text";
+            return Self::parse_bundle(decode(path_or_text.as_bytes(), name)?, name, passphrase);
         }
         let source = CredentialSource::new(&[path], passphrase);
         check_permissions(path)?;
-        let text = read(path, BUNDLE_BYTES_MAX)?;
-        let parsed =
-            Self::parse_bundle(&String::from_utf8_lossy(&text), &path_or_text, passphrase)?;
+        let parsed = Self::parse_bundle(&read(path, BUNDLE_BYTES_MAX)?, &path_or_text, passphrase)?;
         Ok(Credentials { source, ..parsed })
     }
 
@@ -116,7 +117,7 @@ impl Credentials {
             read(key, TRUST_BYTES_MAX)?,
         ];
         let names = [trust, certificate, key].map(|it| it.display().to_string());
-        Ok(Credentials { source, ..Self::check(texts, names, passphrase)? })
+        Ok(Credentials { source, ..Self::check(texts.map(String::into_bytes), names, passphrase)? })
     }
 
     /// Reads the files if they have changed, and returns whether the credentials are new. They stay
@@ -216,17 +217,30 @@ fn in_file(file: &str) -> impl Fn(&'static str) -> Error + '_ {
     move |message| credentials_error(format!("{file}: {message}"))
 }
 
-fn read(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
-    let text = fs::read(path).map_err(|error| {
+fn read(path: &Path, bytes_max: u64) -> Result<String> {
+    let mut bytes = Vec::new();
+    let read_start = |file: fs::File| file.take(bytes_max + 1).read_to_end(&mut bytes);
+    fs::File::open(path).and_then(read_start).map_err(|error| {
         credentials_error(format!("cannot read {}: {error}", redact(path.display())))
     })?;
-    if text.len() as u64 > bytes_max {
+    if bytes.len() as u64 > bytes_max {
         return Err(credentials_error(format!(
             "{} is too large (over {bytes_max} bytes); check that it is the right file",
             path.display()
         )));
     }
-    Ok(text)
+    decode(&bytes, &path.to_string_lossy()).map(String::from)
+}
+
+/// Returns the text without a byte order mark. UTF-16 may be valid UTF-8, but has null bytes.
+fn decode<'a>(bytes: &'a [u8], name: &str) -> Result<&'a str> {
+    match str::from_utf8(bytes) {
+        Ok(text) if !text.contains('\0') => Ok(text.trim_start_matches('\u{feff}')),
+        _ => Err(credentials_error(format!(
+            "{name} is not UTF-8 text; convert it to UTF-8 if it is in another encoding, such as \
+             the UTF-16 of Windows PowerShell's `>`"
+        ))),
+    }
 }
 
 /// An empty path usually comes from a variable that is not set.
@@ -247,12 +261,21 @@ fn check_permissions(path: &Path) -> Result<()> {
     // secrets.
     let forbidden = |owner| if owner == 0 { 0o037 } else { 0o077 };
     let is_exposed = fs::metadata(path).is_ok_and(|it| it.mode() & forbidden(it.uid()) != 0);
-    let path = path.display();
+    let path = path.to_string_lossy();
     match is_exposed {
         true => Err(credentials_error(format!(
-            "{path} contains a private key but is accessible to other users; run `chmod 600 {path}`"
+            "{path} contains a private key but is accessible to other users; run `chmod 600 {}`",
+            quote_for_shell(&path)
         ))),
         false => Ok(()),
+    }
+}
+
+#[cfg(unix)]
+fn quote_for_shell(path: &str) -> String {
+    match path.chars().all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it)) {
+        true => path.into(),
+        false => format!("'{}'", path.replace('\'', r"'\''")),
     }
 }
 
@@ -271,7 +294,7 @@ fn take_block<'a>(text: &'a str, label: &str) -> Option<(Vec<u8>, &'a str)> {
 
 /// The addresses in a bundle's line `endpoints:`, if it has one.
 fn endpoints(text: &str) -> ParseResult<Vec<String>> {
-    let mut lines = text.lines().filter_map(|it| it.strip_prefix("endpoints:"));
+    let mut lines = text.lines().filter_map(|it| it.trim_start().strip_prefix("endpoints:"));
     let line = lines.next().unwrap_or_default().replace(',', " ");
     match lines.next() {
         None => Ok(line.split_whitespace().map(String::from).collect()),

@@ -1,5 +1,8 @@
+use std::ffi::OsStr;
 use std::fs::{self, Permissions};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::process::Command;
 
 use base64::engine::general_purpose::STANDARD;
 use base64::Engine;
@@ -57,7 +60,7 @@ fn valid_bundle() -> String {
 }
 
 /// Reads a bundle with this text and mode. Also returns the file's owner.
-fn read(text: &str, mode: u32) -> (Result<Credentials>, u32) {
+fn read(text: impl AsRef<[u8]>, mode: u32) -> (Result<Credentials>, u32) {
     let path = std::env::temp_dir().join(format!("dkv-test-{}.dkvkey", fastrand::u64(..)));
     fs::write(&path, text).unwrap();
     fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
@@ -80,14 +83,55 @@ fn a_bundle_contains_credentials_and_optional_endpoints() {
     assert_eq!(credentials.endpoints(), ["a:1", "[::1]:2"]);
     assert_eq!((credentials.secret_key, credentials.server_keys), (SECRET, vec![SERVER]));
     assert_eq!(credentials.certificate, client_certificate(CA_KEY, FAR_FUTURE).as_bytes());
-    assert!(read(&valid_bundle(), 0o600).0.unwrap().endpoints().is_empty());
+    assert!(read(valid_bundle(), 0o600).0.unwrap().endpoints().is_empty());
 }
 
 #[test]
 fn a_bundle_may_be_group_readable_only_if_root_owns_it() {
-    assert!(read(&valid_bundle(), 0o644).0.is_err_and(|it| it.to_string().contains("chmod 600")));
-    let (outcome, owner) = read(&valid_bundle(), 0o640);
+    assert!(read(valid_bundle(), 0o644).0.is_err_and(|it| it.to_string().contains("chmod 600")));
+    let (outcome, owner) = read(valid_bundle(), 0o640);
     assert_eq!(outcome.is_ok(), owner == 0);
+}
+
+#[test]
+fn a_bundle_may_have_a_byte_order_mark_crlf_or_indentation() {
+    let plain = format!("endpoints: a:1\n{}", valid_bundle());
+    let indented = format!(" \t{}", plain.replace('\n', "\n \t"));
+    for text in [format!("\u{feff}{plain}"), plain.replace('\n', "\r\n"), indented] {
+        assert_eq!(read(&text, 0o600).0.unwrap().endpoints(), ["a:1"]);
+        assert_eq!(Credentials::read_bundle(&text).unwrap().endpoints(), ["a:1"]);
+    }
+}
+
+#[test]
+fn another_encoding_is_named_as_the_cause() {
+    for mark in ["\u{feff}", ""] {
+        let text = format!("{mark}{}", valid_bundle());
+        let utf16: Vec<_> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for outcome in [read(&utf16, 0o600).0, Credentials::read_bundle(OsStr::from_bytes(&utf16))]
+        {
+            let message = outcome.err().expect("it is refused").to_string();
+            assert!(message.contains("is not UTF-8 text"), "{message}");
+        }
+    }
+}
+
+#[test]
+fn an_endless_file_is_refused() {
+    let message = super::read("/dev/zero".as_ref(), 4096).unwrap_err().to_string();
+    assert!(message.contains("too large (over 4096 bytes)"), "{message}");
+}
+
+#[test]
+fn the_advised_command_works_for_any_path() {
+    let path = std::env::temp_dir().join(format!("dkv-test-{} Ada's $app", fastrand::u64(..)));
+    fs::write(&path, valid_bundle()).unwrap();
+    fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
+    let message = Credentials::read_bundle(&path).err().expect("it is refused").to_string();
+    Command::new("sh").arg("-c").arg(message.split('`').nth(1).unwrap()).status().unwrap();
+    let outcome = Credentials::read_bundle(&path);
+    fs::remove_file(path).unwrap();
+    assert!(outcome.is_ok(), "{message}");
 }
 
 #[test]

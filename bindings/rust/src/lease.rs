@@ -286,7 +286,8 @@ impl LeaseState {
     fn delete_detached_key(&self) -> Option<Pending<Response>> {
         let key = self.key.as_deref()?;
         let if_detached = Txn::new().when(Compare::lease(key).differs_from(self.id));
-        let delete = self.client.call("txn").with(if_detached.then(Op::delete(key)).into_parts().0);
+        let (body, _) = if_detached.then(Op::delete(key)).into_parts().expect("it is not nested");
+        let delete = self.client.call("txn").with(body);
         Some(delete.mark_cleanup().send())
     }
 

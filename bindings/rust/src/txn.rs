@@ -9,6 +9,8 @@ use crate::call::Item;
 use crate::list::{end_of_prefix, Keys, Listing};
 use crate::wire::{elements, pack};
 
+pub(crate) const DEPTH_MAX: usize = 16;
+
 /// A transaction. It executes `then` if all comparisons succeed, and `otherwise` if not. The chosen
 /// branch is applied atomically, in one revision.
 ///
@@ -65,15 +67,25 @@ impl Txn {
         self
     }
 
-    /// Returns the encoded body, and the result types needed to decode the response.
-    pub(crate) fn into_parts(self) -> (Vec<u8>, Branches) {
+    /// Returns the encoded body, and the result types needed to decode the response, or `None` if
+    /// the transaction is nested too deeply.
+    pub(crate) fn into_parts(self) -> Option<(Vec<u8>, Branches)> {
+        let depths = self.then.iter().chain(&self.otherwise).map(|it| match &it.kind {
+            Kind::Txn(nested) => nested.depth,
+            Kind::TooDeep => DEPTH_MAX,
+            _ => 0,
+        });
+        let depth = depths.max().unwrap_or(0) + 1;
+        if depth > DEPTH_MAX {
+            return None;
+        }
         let split = |branch: Vec<Op>| -> (Vec<_>, Vec<_>) {
             branch.into_iter().map(|it| (Value::Array(it.operation), it.kind)).unzip()
         };
         let (then, then_kinds) = split(self.then);
         let (otherwise, other_kinds) = split(self.otherwise);
         let body = pack(vec![self.when.into(), then.into(), otherwise.into()]);
-        (body, Branches { then: then_kinds, otherwise: other_kinds })
+        Some((body, Branches { then: then_kinds, otherwise: other_kinds, depth }))
     }
 }
 
@@ -274,10 +286,12 @@ impl Op {
         Self::new(Kind::List, "list", keys.arguments(&[]))
     }
 
-    /// A transaction within the transaction, up to 4 levels deep.
+    /// A transaction within the transaction, up to 16 levels deep.
     pub fn txn(txn: Txn) -> Self {
-        let (body, branches) = txn.into_parts();
-        Self::new(Kind::Txn(branches), "txn", [body.into()])
+        match txn.into_parts() {
+            Some((body, branches)) => Self::new(Kind::Txn(branches), "txn", [body.into()]),
+            None => Self::new(Kind::TooDeep, "txn", []),
+        }
     }
 
     /// Finds a lock's holder. The result is `Add` with its lease ID, or with 0 if there is none.
@@ -339,12 +353,15 @@ enum Kind {
     LockHolder,
     LockPredecessor,
     Txn(Branches),
+    /// Stands in for a transaction whose nesting could overflow the stack. It is never sent.
+    TooDeep,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Branches {
     then: Vec<Kind>,
     otherwise: Vec<Kind>,
+    depth: usize,
 }
 
 impl Branches {
@@ -352,7 +369,7 @@ impl Branches {
         self.then.iter().chain(&self.otherwise).any(|kind| match kind {
             Kind::Get | Kind::List | Kind::LockHolder | Kind::LockPredecessor => false,
             Kind::Txn(nested) => nested.writes(),
-            Kind::Put | Kind::Delete | Kind::Add => true,
+            Kind::Put | Kind::Delete | Kind::Add | Kind::TooDeep => true,
         })
     }
 
@@ -382,6 +399,7 @@ impl Branches {
                     OpResult::Add(lease.as_i64()?)
                 }
                 Kind::Txn(nested) => OpResult::Txn(nested.outcome_at(result, revision)?),
+                Kind::TooDeep => return None,
             })
         });
         let results = results.collect::<Option<_>>()?;

@@ -64,9 +64,25 @@ struct ReadOptions {
   std::optional<Milliseconds> timeout = {};
 };
 
+/// The revision that a key must have for a write to be applied. By default, nothing is checked.
+class Expected {
+ public:
+  Expected() = default;
+  Expected(std::int64_t mod_revision) : mod_revision_(mod_revision) {}
+  // An empty optional usually stands for a missing key, so it must not turn the check off.
+  // Compilers quote these lines in their error.
+  Expected(std::optional<std::int64_t>) = delete;  // Pass `revision.value_or(0)`: 0 means absent.
+  Expected(std::nullopt_t) = delete;  // Pass 0 if the key must not exist, or omit `expected`.
+
+ private:
+  friend class Client;
+  Argument argument() const { return mod_revision_ ? Argument(*mod_revision_) : nullptr; }
+  std::optional<std::int64_t> mod_revision_;
+};
+
 struct PutOptions {
   /// Write only if the key is at this revision. 0 requires that the key does not exist.
-  std::optional<std::int64_t> expected = {};
+  Expected expected = {};
   std::int64_t lease = 0;  ///< Attach the key to this lease. 0 detaches it from its lease.
   /// Keep the key's current lease. Throws ConditionFailed if the key does not exist.
   bool ignore_lease = false;
@@ -75,7 +91,7 @@ struct PutOptions {
 };
 
 struct EraseOptions {
-  std::optional<std::int64_t> expected = {};  ///< Delete only if the key is at this revision.
+  Expected expected = {};  ///< Delete only if the key is at this revision.
   bool session = true;  ///< If false, send the delete as `Kind::sessionless_write`.
   std::optional<Milliseconds> timeout = {};
 };

@@ -103,8 +103,11 @@ class Do {
   /// Writes `key` and attaches it to `lease` (0 for none). `Result::number()` is 1.
   static Do put(std::string key, std::string value, std::int64_t lease = 0);
   /// Deletes a key or a range. `Result::number()` is the number of deleted keys.
+  /// @throws Rejected If the range lacks its end, as does `prefix("")`.
   static Do erase(std::string key);
   static Do erase(Range range);
+  /// Like `erase`, for all keys from `start` to the end of the store.
+  static Do erase_from(std::string start);
   /// Adds `by` to a decimal value; a missing key counts as 0. `Result::number()` is the sum.
   static Do add(std::string key, std::int64_t by = 1);
   /// Reads `key`. `Result::item()` is empty if the key does not exist.
@@ -112,7 +115,8 @@ class Do {
   /// Reads `range`. `Result::listing()` is truncated at `limit` keys (at most 10,000) or about 1
   /// MiB.
   static Do list(Range range, int limit = 1000);
-  /// Nests a transaction, up to four levels deep. `Result::txn()` is its result.
+  /// Nests a transaction, up to 16 levels deep. `Result::txn()` is its result.
+  /// @throws Rejected With code `txn_too_large` if it is nested more deeply.
   static Do txn(Txn txn);
 
  private:
@@ -132,6 +136,7 @@ class Do {
   bool writes_;
   Decoder decode_;
   std::string body_;  ///< The encoded body, if this operation is a transaction.
+  int depth_ = 0;     ///< The levels of transactions that it consists of.
 };
 
 /// Executes `then` if all comparisons in `when` succeed, and `otherwise` if not.

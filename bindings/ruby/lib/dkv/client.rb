@@ -1,7 +1,5 @@
 # frozen_string_literal: true
 
-require "set"
-
 require_relative "credential_source"
 require_relative "engine"
 require_relative "lock"
@@ -143,6 +141,9 @@ module Dkv
     # @yieldparam response [Response] an optional block converts it to the future's value
     # @return [Future]
     def call_async(name, *arguments, kind: KINDS[name.to_s], timeout: nil, to: nil, &convert)
+      if name.to_s == "delete_range" && arguments[1].nil?
+        reject('`delete_range` needs its end; pass "".b to delete all keys from the start onwards')
+      end
       @engine.start(name, arguments, kind, timeout || @timeout, to: to, &convert)
     end
 
@@ -338,23 +339,14 @@ module Dkv
     # An empty string usually comes from a variable that is not set.
     def presence(argument) = (argument unless argument.to_s.empty?)
 
-    # Warns once for each calling line. Ruby would hide the category :deprecated by default.
-    def warn_of_expected_nil
-      location = caller_locations.find { |it| it.path != __FILE__ }
-      line = "#{location&.path}:#{location&.lineno}"
-      return unless (@warned_lines ||= Set.new).add?(line)
-
-      warn "#{line}: warning: `expected: nil` is deprecated, because dkv then changes the key " \
-           "without any check; pass 0 if the key must not exist, or omit `expected:`"
-    end
-
     # Returns the revision, or nil if there is no condition.
     def check_expected(expected)
-      warn_of_expected_nil if expected.nil?
-      return if expected.nil? || expected.equal?(OMITTED)
+      return if expected.equal?(OMITTED)
       return expected if expected.is_a?(Integer)
 
-      raise ArgumentError, "`expected:` must be an Integer, such as the `mod_revision` of a result"
+      raise TypeError, "`expected:` must be an Integer, not #{expected.class}; pass the " \
+                       "`mod_revision` of a result, pass 0 if the key must not exist, or omit " \
+                       "`expected:` to check nothing"
     end
 
     # Returns nil only if `insecure` is true. A string such as "0" must not count as true.

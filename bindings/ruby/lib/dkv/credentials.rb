@@ -1,6 +1,7 @@
 # frozen_string_literal: true
 
 require "msgpack"
+require "shellwords"
 require_relative "errors"
 require_relative "redaction"
 require_relative "sodium"
@@ -16,7 +17,9 @@ module Dkv
 
     # The contents of a file or bundle section, with the name to use in error messages.
     Source = Struct.new(:name, :text)
-    private_constant :Source
+    CERTIFICATE_BYTES_MAX = 4096
+    FILE_BYTES_MAX = 64 * 1024
+    private_constant :Source, :CERTIFICATE_BYTES_MAX, :FILE_BYTES_MAX
 
     # `server_keys` holds the pinned keys, newest first. `certificate` is the text that is
     # sent to nodes. `endpoints` is empty unless the credentials come from a bundle.
@@ -54,17 +57,17 @@ module Dkv
     class << self
       # Reads credentials from three file paths.
       def files(trust:, certificate:, key:, passphrase: nil, now: Time.now.to_i)
-        new(read(trust), read(certificate), read(key, secret: true), passphrase, now)
+        new(read(trust), read(certificate, bytes_max: CERTIFICATE_BYTES_MAX),
+            read(key, secret: true), passphrase, now)
       end
 
-      # Whether a bundle is given as its text, not as a path.
-      def text?(bundle) = bundle.is_a?(String) && bundle.b.include?("-----BEGIN ")
+      # Whether a bundle is given as its text, not as a path. Text in UTF-16 has null bytes.
+      def text?(bundle) = bundle.is_a?(String) && bundle.b.match?(/-----BEGIN |\0/)
 
       # Reads credentials from the path or the text of a bundle.
       def bundle(bundle, passphrase: nil, now: Time.now.to_i)
-        source =
-          text?(bundle) ? Source.new("the bundle text", bundle.b) : read(bundle, secret: true)
-        lines = source.text.scan(/^endpoints:(.*)/).flatten
+        source = text?(bundle) ? decode("the bundle text", bundle) : read(bundle, secret: true)
+        lines = source.text.scan(/^[ \t]*endpoints:(.*)/).flatten
         sections = with_error_context(source.name) do
           certificate, rest = take_block(source.text, "DKV CERTIFICATE")
           key, trust = take_block(rest, "DKV SECRET KEY")
@@ -149,17 +152,31 @@ module Dkv
 
       # A root-owned secret may be group-readable, because that is how container orchestrators mount
       # secrets.
-      def read(path, secret: false)
+      def read(path, secret: false, bytes_max: FILE_BYTES_MAX)
         status = File.stat(path)
         if secret && status.mode.anybits?(status.uid.zero? ? 0o037 : 0o077)
           reject("#{path} contains a private key but is accessible to other users; " \
-                 "run `chmod 600 #{path}`")
+                 "run `chmod 600 #{Shellwords.escape(path)}`")
         end
-        Source.new(path, File.binread(path))
+        bytes = File.binread(path, bytes_max + 1).to_s
+        if bytes.bytesize > bytes_max
+          reject("#{path} is too large (over #{bytes_max} bytes); check that it is the right file")
+        end
+        decode(path, bytes)
       rescue Errno::EINTR
         retry # Opening a pipe waits for its writer, so a signal can interrupt it.
       rescue SystemCallError => e
         reject("cannot read #{Redaction.redact(path)}: #{SystemCallError.new(e.errno).message}")
+      end
+
+      # Returns a Source without a byte order mark. UTF-16 may be valid UTF-8, but has null bytes.
+      def decode(name, bytes)
+        text = String.new(bytes, encoding: Encoding::UTF_8)
+        if !text.valid_encoding? || text.include?("\0")
+          reject("#{name} is not UTF-8 text; convert it to UTF-8 if it is in another encoding, " \
+                 "such as the UTF-16 of Windows PowerShell's `>`")
+        end
+        Source.new(name, text.delete_prefix("\uFEFF").b)
       end
 
       # Returns the next block with this label, and the remaining text.

@@ -32,10 +32,18 @@ module Dkv
     # @return [Branch] `then` runs if all comparisons succeed, and `else` otherwise
     attr_reader :then, :else
 
-    def initialize
+    DEPTH_MAX = 16
+    private_constant :DEPTH_MAX
+
+    def initialize(depth = 1)
+      if depth > DEPTH_MAX
+        reason = "transaction is nested more than #{DEPTH_MAX} levels deep"
+        raise Rejected, Failure.of("txn_too_large", reason)
+      end
+
       @compares = []
-      @then = Branch.new
-      @else = Branch.new
+      @then = Branch.new(depth)
+      @else = Branch.new(depth)
       yield self
     end
 
@@ -98,7 +106,8 @@ module Dkv
     class Branch
       attr_reader :operations
 
-      def initialize
+      def initialize(depth)
+        @depth = depth
         @operations = []
         @decoders = []
         @writes = false
@@ -112,10 +121,20 @@ module Dkv
       end
 
       # Deletes a key or a Range of keys; the result is the number of deleted keys.
-      def delete(keys)
-        return write("delete_range", *Wire.range(keys)) if keys.is_a?(Range)
+      # A Range that lacks its start or its end needs `unbounded: true`, because that is often an
+      # accidental nil. So does `Dkv.prefix("")`.
+      def delete(keys, unbounded: false)
+        return write("delete", Wire.bytes(keys, "key")) unless keys.is_a?(Range)
 
-        write("delete", Wire.bytes(keys, "key"))
+        start, stop = Wire.range(keys)
+        # A prefix of only 0xff bytes has no end, but reaches no other keys.
+        is_open = keys.begin.nil? || (stop.empty? && !start.match?(/\A\xff+\z/n))
+        if is_open && !unbounded
+          raise ArgumentError, "the key range to delete lacks its start or its end; pass both, " \
+                               "or `Dkv.prefix(prefix)`, or confirm it with `unbounded: true`"
+        end
+
+        write("delete_range", start, stop)
       end
 
       # Adds to a decimal integer, which is 0 if the key is absent; the result is the sum.
@@ -142,10 +161,10 @@ module Dkv
         end
       end
 
-      # Nests a transaction, up to 4 levels; the result is an Outcome. Its compares see the store as
-      # it was before the outermost one.
+      # Nests a transaction, up to 16 levels; the result is an Outcome. Its compares see the store
+      # as it was before the outermost one.
       def transaction(&build)
-        nested = Transaction.new(&build)
+        nested = Transaction.new(@depth + 1, &build)
         @writes ||= nested.writes?
         append("txn", nested.body) { |result, revision| nested.outcome(result, revision) }
       end
