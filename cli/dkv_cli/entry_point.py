@@ -20,7 +20,7 @@ from click.core import ParameterSource
 from dkv._errors import DkvError
 from dkv._host.platforms import normalise_standard_streams, require_posix
 from dkv._host.signals import existing_signals
-from dkv._host.text import printable_lines
+from dkv._host.text import printable, printable_lines
 from dkv._host.variable_names import check_spelling
 from dkv._redaction import redact
 from dkv_cli.exit_codes import CommandError, Exit
@@ -171,6 +171,8 @@ def _sanitize(error: Exception) -> Exception:
     """Redact secrets and escape control characters, because the message may quote user input."""
     if isinstance(error, click.ClickException):
         message = redact(_hide_password_argument(error))
+        if message.startswith("Got unexpected extra argument"):  # Click repeats it as it is.
+            message = printable(message)
         message = printable_lines(message) + _describe_value_source(error)
         error.message = message  # type: ignore[misc]
     return error

@@ -63,6 +63,8 @@ class Identifier(click.ParamType[str]):
         text = str(value)
         if message := _find_text_problem(text):
             self.fail(f"{text!r}: {message}", param, ctx)
+        if text.encode(errors="ignore").decode() != text:
+            self.fail(f"{text!r} is not valid UTF-8", param, ctx)
         if redact(text) != text:
             self.fail("the value appears to contain a secret; pass only the name", param, ctx)
         return text

@@ -70,7 +70,7 @@ def check_spelling(
         Misconfigured: A variable is misspelt.
     """
     spellings = {_normalize(setting): setting for setting in settings}
-    # DKVCTL_BACKUP_URL is an easy mistake, because it is dkvctl that reads DKV_BACKUP_URL.
+    # The other prefix is an easy mistake, because it is dkvctl that reads DKV_BACKUP_URL.
     spellings |= {
         _normalize(setting.replace("DKV_", "DKVCTL_")): setting
         for setting in spellings.values()

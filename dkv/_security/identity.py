@@ -1,5 +1,6 @@
 """Load the certificate, key and trust file of a node or client, and check that they match."""
 
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -149,7 +150,7 @@ def renewal_hint(directory: Path) -> str:
     # The command names no certificate, so it also renews the others that expire at the same time.
     directory = directory.absolute()
     if (directory / AUTHORITY_KEY_FILE).exists():
-        return f"run `dkvctl certs renew --dir {directory}`"
+        return f"run `dkvctl certs renew --dir {shlex.quote(str(directory))}`"
     return (
         "run `dkvctl certs renew --dir CA_DIR` (the directory that contains "
         f"{AUTHORITY_KEY_FILE}), then copy the renewed certificates and the trust file to "

@@ -5,6 +5,7 @@ import re
 import click
 
 from dkv._host.platforms import require_posix
+from dkv._host.text import printable
 from dkv_cli.ctl.options import CtlCommand
 from dkv_services.formatting.text import join_sentences
 from dkv_services.supervisor.programs import check_program
@@ -46,7 +47,7 @@ class WrapperCommand(CtlCommand):
         except click.NoSuchOption as error:
             ctx.fail(join_sentences(error.format_message(), hint))
         if extra_args and not ctx.resilient_parsing:
-            ctx.fail(f"Got an unexpected argument ({extra_args[0]}). {hint}")
+            ctx.fail(f"Got an unexpected argument ({printable(extra_args[0])}). {hint}")
         if args[separator:] == ["--"] and not ctx.resilient_parsing:
             ctx.fail("COMMAND is missing after --")
         if self.requires_command and separator == len(args) and not ctx.resilient_parsing:

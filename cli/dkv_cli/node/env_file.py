@@ -79,10 +79,10 @@ class EnvFile:
         missing = ""
         for atom in parse_variables(value):
             if not isinstance(atom, Variable):
-                parts.append(atom.resolve({}))
+                parts.append(_as_inherited(atom.resolve({})))
                 continue
             source: Mapping[str, str] = self.values if atom.name in self.values else os.environ
-            parts.append(source.get(atom.name) or atom.default or "")
+            parts.append(source.get(atom.name) or _as_inherited(atom.default or ""))
             if atom.default is None and atom.name not in source:
                 missing = atom.name
             elif atom.default is None or source.get(atom.name):
@@ -109,6 +109,11 @@ class EnvFile:
 
     def _error(self, number: int, message: str) -> Misconfigured:
         return Misconfigured(f"{self._name}, line {number}: {message}")
+
+
+def _as_inherited(text: str) -> str:
+    """Return text as the environment would hold it, so that a path works in any locale."""
+    return os.fsdecode(text.encode())
 
 
 def _find_setting(line: str) -> str:

@@ -3,6 +3,7 @@
 The surviving data directories are never modified.
 """
 
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -115,7 +116,8 @@ def _check_outputs(file: Path | None, new_directory: Path | None) -> None:
         if path is not None and is_file(path):
             raise Misconfigured(
                 f"{path} already exists; choose another path or move the file. If it is a backup "
-                f"from an interrupted `dkv recover`, continue with `dkv restore {path}`"
+                "from an interrupted `dkv recover`, continue with "
+                f"`dkv restore {shlex.quote(str(path))}`"
             )
 
 

@@ -3,6 +3,7 @@
 A certificate must be signed by the CA in the trust file, and match its secret key.
 """
 
+import shlex
 from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
@@ -19,6 +20,7 @@ from dkv._security.identity import (
 from dkv._security.secrets import derive_curve_pair, is_encrypted, read_secret
 from dkv._security.trust_file import load_trust
 from dkv.client._config.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
+from dkv_services.certs.advice import dir_flag
 from dkv_services.certs.revocation_file import read_revocation_file
 
 
@@ -67,7 +69,7 @@ def verify_file(path: Path, cacert: Path | None, now_s: int) -> VerifiedFile:
             raise CertificateError(
                 f"certificate {path} has been revoked, according to the revocation list in {file}; "
                 "issue a new key and certificate with "
-                f"`dkvctl certs renew {result.certificate.name} --dir {directory}`"
+                f"`dkvctl certs renew {result.certificate.name} {dir_flag(directory)}`"
             )
     return result
 
@@ -82,7 +84,7 @@ def find_trust_file(path: Path) -> Path:
     if not exists(trust_path):
         raise CertificateError(
             f"cannot verify {path}: no trust file in the same directory; specify one with "
-            f"`dkvctl certs verify {path} --cacert FILE`"
+            f"`dkvctl certs verify {shlex.quote(str(path))} --cacert FILE`"
         )
     return trust_path
 

@@ -16,6 +16,7 @@ from dkv._security.trust_file import load_trust
 from dkv.client import Client, Code, Denied, RequestError, User
 from dkv.client._config.caller_identity import CallerIdentity, read_signed_certificate
 from dkv_services.admin.monitoring.member_list import fetch_member_list
+from dkv_services.certs.advice import dir_flag
 from dkv_services.certs.authority import AUTHORITY_DAYS, DAY_S
 from dkv_services.certs.directory import SERVER, CertificateDirectory
 from dkv_services.certs.planted_files import has_own_file
@@ -179,7 +180,7 @@ def revoke_certificates(
             raise PreconditionError(
                 "this would revoke the certificate you are using. Run the command as another "
                 "admin, or add --force and then issue a new certificate with "
-                f"`dkvctl certs renew {name} --dir {directory}`"
+                f"`dkvctl certs renew {name} {dir_flag(directory)}`"
             )
 
         if ca:

@@ -15,10 +15,10 @@ from dkv_cli.ctl.commands.access_shared import (
 from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result
-from dkv_cli.parameter_types import BYTES
+from dkv_cli.parameter_types import BYTES, IDENTIFIER
 from dkv_services.admin.access_rules import find_user, role_permissions
 
-_role_argument = click.argument("role")
+_role_argument = click.argument("role", type=IDENTIFIER)
 _key_argument = click.argument("key", type=BYTES)
 _end_argument = click.argument("end", type=BYTES, required=False)
 _prefix_option = click.option("--prefix", is_flag=True, help="Treat KEY as a prefix.")
@@ -108,7 +108,7 @@ def remove(
 
 @role_group.command()
 @_role_argument
-@click.argument("user")
+@click.argument("user", type=IDENTIFIER)
 @click.pass_obj
 def assign(global_options: GlobalOptions, role: str, user: str) -> None:
     """Assign a role to a user, who is created if necessary."""
@@ -127,7 +127,7 @@ def assign(global_options: GlobalOptions, role: str, user: str) -> None:
 
 @role_group.command()
 @_role_argument
-@click.argument("user")
+@click.argument("user", type=IDENTIFIER)
 @click.pass_obj
 def unassign(global_options: GlobalOptions, role: str, user: str) -> None:
     """Take a role from a user."""

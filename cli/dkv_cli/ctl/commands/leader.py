@@ -2,6 +2,7 @@
 
 import click
 
+from dkv._ids import check_name
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_result
 from dkv_services.admin.membership.changes import transfer_leadership
@@ -38,6 +39,8 @@ def transfer(global_options: GlobalOptions, name: str) -> None:
     NAME must be a voter, and defaults to the most up-to-date one. Writes are delayed by a few
     milliseconds, but are not lost.
     """
+    if name:
+        check_name(name, "node name")
     with global_options.client() as client:
         member_list = transfer_leadership(client, name, client.timeout)
     new_leader = member_list.leader

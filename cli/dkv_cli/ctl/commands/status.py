@@ -1,6 +1,7 @@
 """`dkvctl status`: print the state of every node."""
 
 import asyncio
+import shlex
 import time
 
 import click
@@ -97,7 +98,7 @@ def _warn_about_stale_endpoints(stale: list[NodeReport], members: list[NodeRepor
         addresses = ",".join(member.address for member in members)
         print_note(
             "All members responded at other addresses. To update a context, run "
-            f"`dkvctl context save NAME --endpoint {addresses}`."
+            f"`dkvctl context save NAME --endpoint {shlex.quote(addresses)}`."
         )
 
 

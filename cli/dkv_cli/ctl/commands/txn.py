@@ -1,5 +1,6 @@
 """`dkvctl txn`: run a transaction from options or standard input, and print its results."""
 
+import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -61,7 +62,7 @@ def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Line
 
     Exits with code 0 if the --then branch ran, and 4 if the --else branch ran. Without options,
     reads three sections from standard input, as etcdctl does: comparisons, success operations and
-    failure operations. A blank line terminates each section.
+    failure operations. A blank line terminates each section. That input must be UTF-8.
 
     \b
     Comparisons, with =, !=, < or >:
@@ -128,11 +129,11 @@ def _read_paragraphs() -> list[Lines]:
 
 
 def _read_input() -> Iterator[bytes]:
+    """Yield the lines of standard input, which may also end in a lone carriage return."""
+    texts = read_lines(sys.stdin.buffer, "the transaction", _MAX_INPUT_BYTES)
+    lines = (line for text in texts for line in text.encode().split(b"\r", _MAX_INPUT_LINES))
     size = 0
-    for number, text in enumerate(
-        read_lines(sys.stdin.buffer, "the transaction", _MAX_INPUT_BYTES)
-    ):
-        line = text.encode()
+    for number, line in enumerate(lines):
         size += len(line)
         if size > _MAX_INPUT_BYTES or number >= _MAX_INPUT_LINES:
             raise click.UsageError(
@@ -216,7 +217,8 @@ def _format_result(op: ParsedOperation, result: Any) -> Iterator[str]:
         yield from (f"{escape(item.key)}  {escape(item.value)}" for item in result.items)
         if result.token:
             token = format_token(result)
-            yield f"more keys are available: dkvctl {_format_operation(op)} --token {token}"
+            prefix = shlex.quote(escape(op.target))
+            yield f"more keys are available: dkvctl list {prefix} --token {token}"
     elif op.name == "put":
         yield "done"
     else:

@@ -140,7 +140,7 @@ def test_reformatted_bundle_is_named_as_the_cause(
 
 def test_bundle_in_utf_16_is_named_as_the_cause() -> None:
     """Windows PowerShell's `>` writes this encoding."""
-    with pytest.raises(Misconfigured, match="indented or encoded"):
+    with pytest.raises(Misconfigured, match="is not UTF-8 text"):
         Client(bundle=Path("a/full").read_text().encode("utf-16"))
 
 
@@ -179,8 +179,6 @@ def test_explicit_arguments_ignore_environment_and_context(
         ("CONTEXT=test ENDPOINT=x:1", True),
         ("ENDPOINT=x:1", False),
         ("ENDPOINT=test:2,x:1", False),
-        ("BUNDLE=", False),
-        ("KEY=", False),
     ],
 )
 def test_current_context_turns_encryption_off_only_if_nothing_else_was_meant(
@@ -196,6 +194,60 @@ def test_current_context_turns_encryption_off_only_if_nothing_else_was_meant(
             Client()
         assert "missing client credentials" in CliRunner().invoke(cli, "get k").stderr
     assert find_target(TargetOptions(("x:1",))).insecure == ("CONTEXT" in variables)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "message"),
+    [
+        *(
+            (f"DKVCTL_{name}", "", f"DKVCTL_{name} is empty")
+            for name in ("BUNDLE", "ENDPOINT", "CONTEXT", "CERTS", "CERT", "KEY", "CACERT")
+        ),
+        ("DKVCTL_ENDPOINT", " ", "DKVCTL_ENDPOINT is empty"),
+        ("DKV_BUNDLE", "b/full", "DKV_BUNDLE is not a setting; rename it to DKVCTL_BUNDLE"),
+        ("DKV_ENDPOINTS", "x:1", "DKV_ENDPOINTS is not a setting; rename it to DKVCTL_ENDPOINT"),
+        ("DKV_CONTEXT", "b", "DKV_CONTEXT is not a setting; rename it to DKVCTL_CONTEXT"),
+    ],
+)
+def test_variable_that_selects_nothing_is_refused_instead_of_using_the_current_context(
+    monkeypatch: pytest.MonkeyPatch, name: str, value: str, message: str
+) -> None:
+    use_context("a")
+    monkeypatch.setenv(name, value)
+    for client_type in (Client, AsyncClient):
+        with pytest.raises(Misconfigured, match=message):
+            client_type()
+    assert message in CliRunner().invoke(cli, "put k v").stderr
+    # It is harmless once something else selects the cluster.
+    assert find_target(TargetOptions(context="b")).endpoints == ("b-context:1",)
+    monkeypatch.setenv("DKVCTL_BUNDLE", "b/full")
+    assert describe_client() == "b-bundle:1 writer"
+
+
+def test_misspelt_variable_stops_only_a_client_that_reads_the_environment(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    use_context("a")
+    monkeypatch.setenv("DKVCTL_ENDPOINTS", "x:1")
+    for client_type in (Client, AsyncClient):
+        with pytest.raises(Misconfigured, match=r"DKVCTL_ENDPOINTS .* to DKVCTL_ENDPOINT,"):
+            client_type()
+    assert describe_client(bundle="b/full") == "b-bundle:1 writer"
+
+
+@pytest.mark.parametrize("text", ["x:1, y:2", "x:1 ,y:2,", " x:1  y:2 "])
+def test_endpoints_may_be_separated_by_commas_and_spaces(
+    monkeypatch: pytest.MonkeyPatch, text: str
+) -> None:
+    monkeypatch.setenv("DKVCTL_ENDPOINT", text)
+    assert find_target().endpoints == ("x:1", "y:2")
+
+
+@pytest.mark.parametrize("text", ["", " ", ","])
+def test_endpoint_option_without_an_address_is_refused(text: str) -> None:
+    use_context("a")
+    with pytest.raises(Misconfigured, match="expected host:port"):
+        find_target(TargetOptions((text,)))
 
 
 def test_passphrase_is_read_from_environment(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -192,7 +192,10 @@ def test_key_of_wrong_length_is_rejected(path: Path, size: int) -> None:
 def test_non_key_file_is_rejected(path: Path) -> None:
     assert "does not exist" in assert_rejected(path)
     assert "cannot read" in assert_rejected(path.parent)
-    for data in (b"", b"hello", b"\xff" * 100, encode_pem("DKV CERTIFICATE", b"x", ())):
+    path.write_bytes(b"\xff" * 100)
+    path.chmod(0o600)
+    assert "is not UTF-8 text" in assert_rejected(path)
+    for data in (b"", b"hello", encode_pem("DKV CERTIFICATE", b"x", ())):
         path.write_bytes(data)
         path.chmod(0o600)
         assert "not a dkv private key file" in assert_rejected(path)
