@@ -40,21 +40,20 @@ RUN python3 -m compileall -q -x '/(test|tests|idlelib|lib2to3|tkinter|turtledemo
 COPY --from=build /opt/dkv /opt/dkv
 COPY compose/certs.sh /opt/dkv/bin/dkv-certs
 COPY compose/backup.sh /opt/dkv/bin/dkv-backup
+COPY compose/node.sh /opt/dkv/bin/dkv-node
 # COPY keeps the modes that the umask gave the checkout.
-RUN chmod 755 /opt/dkv/bin/dkv-certs /opt/dkv/bin/dkv-backup
-# A new volume inherits the owner and mode of its mount point.
+RUN chmod 755 /opt/dkv/bin/dkv-certs /opt/dkv/bin/dkv-backup /opt/dkv/bin/dkv-node
+# An empty volume inherits the owner and mode of its mount point.
 RUN groupadd --system --gid 10001 dkv \
     && useradd --system --uid 10001 --gid dkv --home-dir /data --no-log-init dkv \
     && mkdir -m 0700 -p /data /authority /certs /nodes/n1 /nodes/n2 /nodes/n3 /nodes/n4 /nodes/n5 \
-    && chown dkv:dkv /data /authority /certs /nodes/*
+    && mkdir -m 0755 /restore-guard \
+    && chown dkv:dkv /data /authority /certs /nodes/* /restore-guard
 ENV PATH=/opt/dkv/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 \
-    DKV_METRICS_ADDRESS=127.0.0.1:9464
+    DKV_METRICS_ADDRESS=127.0.0.1:9464 DKV_LISTEN_ALL_INTERFACES=1
 # Kubernetes can verify runAsNonRoot only for a numeric user id.
 USER 10001
 WORKDIR /data
 EXPOSE 2379 2380 3000
-# A node is ready if it can serve a linearizable read. The check uses a plain socket,
-# because urllib would make it twice as expensive.
-HEALTHCHECK --interval=5s --timeout=5s --start-period=20s --retries=3 \
-    CMD ["python3", "-ISc", "from socket import create_connection; s = create_connection(('127.0.0.1', 9464), 4); s.sendall(b'GET /readyz HTTP/1.0\\r\\n\\r\\n'); raise SystemExit(b' 200 ' not in s.recv(99))"]
-ENTRYPOINT ["dkv"]
+HEALTHCHECK --interval=5s --timeout=5s --start-period=20s --retries=3 CMD ["dkv-node", "check"]
+ENTRYPOINT ["dkv-node", "run"]

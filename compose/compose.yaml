@@ -136,13 +136,14 @@ services:
     volumes: [*backup-directory, "backup-certs:/certs:ro"]
 
   # The first step of `make compose-restore`. From then on, nodes without data wait for a restored
-  # member instead of bootstrapping an empty cluster, until `docker compose down --volumes`.
+  # member instead of bootstrapping an empty cluster. See node.sh.
   restore-guard:
     extends: {file: node.yaml, service: setup}
     profiles: [restore]
     image: ${DKV_BASE_IMAGE} # Building dkv's image may fail too.
     command: [sh, -c, touch /restore-guard/on && sync /restore-guard]
-    user: "0:0" # Root owns the volume.
+    user: "0:0" # The volume belongs to root until a node has used it.
+    cap_add: [DAC_OVERRIDE]
     network_mode: none
     volumes: ["restore-guard:/restore-guard"]
 

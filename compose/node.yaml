@@ -15,12 +15,7 @@ services:
     pids_limit: 64
     # Docker forwards lookups for a stopped node to an external DNS server, so keep the timeout short.
     dns_opt: ["timeout:1", "attempts:1"]
-    entrypoint: # See restore-guard in compose.yaml.
-      - sh
-      - -c
-      - if [ -e /restore-guard/on ]; then export DKV_INITIAL_CLUSTER_STATE=existing; fi; exec dkv "$$@"
-      - dkv
-    volumes: ["restore-guard:/restore-guard:ro"]
+    volumes: ["restore-guard:/restore-guard"] # See node.sh.
     environment:
       DKV_DATA_DIR: /data/node
       DKV_CERTS: /certs

@@ -20,6 +20,7 @@ wait_for() {
                 "or raise WAIT_SECONDS" >&2
             if $compose exec -T n2 test -e /restore-guard/on </dev/null >/dev/null 2>&1; then
                 echo "If a restore did not finish, or the nodes lost their data, run make compose-restore." >&2
+                echo "To give up the data and start afresh, run make compose-down VOLUMES=1." >&2
             fi
             exit 1
         fi
@@ -46,6 +47,8 @@ $compose up --detach --build
 echo "Waiting for the cluster to become healthy..."
 deadline=$(($(date +%s) + timeout_s))
 wait_for "the cluster did not become healthy" run --rm -T ctl health
+# Docker's own check, which turns the restore guard on, may not have run yet.
+wait_for "n1 did not become ready" exec -T n1 dkv-node check
 # Unlike cat, grep fails while the file is still empty.
 wait_for "the dashboard did not start" exec -T dashboard grep '^http' /tmp/link
 # Compose may have added warnings of its own.

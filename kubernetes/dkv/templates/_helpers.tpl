@@ -16,6 +16,11 @@ create them as ordinary, immutable objects, and Argo CD would run them before th
 {{ if lookup "v1" "Secret" .Release.Namespace (printf "%s-backup-agent" (include "dkv.fullname" .)) }}true{{ end }}
 {{- end }}
 
+{{/* Non-empty if Helm can see a node that serves clients. */}}
+{{- define "dkv.hasReadyNode" -}}
+{{ if dig "status" "readyReplicas" 0 (lookup "apps/v1" "StatefulSet" .Release.Namespace (include "dkv.fullname" .)) }}true{{ end }}
+{{- end }}
+
 {{/* The security context of every pod. OpenShift assigns ids itself, and would reject the image's. */}}
 {{- define "dkv.podSecurityContext" -}}
 {{- $imageIds := dict "runAsUser" 10001 "runAsGroup" 10001 "fsGroup" 10001 }}

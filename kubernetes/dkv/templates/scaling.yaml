@@ -50,7 +50,7 @@ A rollback runs the hooks that were rendered for the old revision, so rollback h
 {{- $replicasChanged := ne (dig "metadata" "annotations" "dkv/members" "" $statefulSet | int) (.Values.replicas | int) }}
 {{- $preHooks := list "pre-rollback" }}
 {{- $postHooks := list "post-rollback" }}
-{{- if or $replicasChanged (dig "status" "readyReplicas" 0 $statefulSet) }}
+{{- if or $replicasChanged (include "dkv.hasReadyNode" .) }}
 {{- $preHooks = append $preHooks "pre-upgrade" }}
 {{- $postHooks = append $postHooks "post-upgrade" }}
 {{- end }}

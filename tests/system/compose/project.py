@@ -91,6 +91,7 @@ class Project:
         replacements = {
             "docker compose": " ".join(self._compose),
             "dkv_n": f"{self.name}_n",
+            "dkv_restore": f"{self.name}_restore",
             "localhost:2379": f"localhost:{_FIRST_ETCD_PORT}",
             "127.0.0.1:3001,127.0.0.1:3002,127.0.0.1:3003": ",".join(self.endpoints()),
         }

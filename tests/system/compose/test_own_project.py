@@ -62,20 +62,24 @@ def reader(tmp_path: Path, modern_compose: dict[str, str]) -> Iterator[Reader]:
         yield reader
     finally:
         reader.shell(f"docker compose -p {NAME} down --volumes --remove-orphans --timeout 5")
-        # The second step of the guide no longer mentions the volume of the first.
-        run("docker", "volume", "rm", "--force", f"{NAME}_dkv-data")
+        # The second step of the guide no longer mentions the volumes of the first.
+        run("docker", "volume", "rm", "--force", f"{NAME}_dkv-data", f"{NAME}_dkv-restore-guard")
         images = (f"{NAME}-app", f"{NAME}:{__version__}", NAME, PYTHON_IMAGE)
         run("docker", "image", "rm", "--force", *images)
 
 
 def test_application_uses_one_service_and_then_the_secured_cluster(reader: Reader) -> None:
     reader.follow("Add dkv to your project")
+    reader.shell(f"docker compose down && docker volume rm {NAME}_dkv-data")
+    with pytest.raises(AssertionError, match="restore-guard"):
+        reader.shell("timeout 60 docker compose run --rm dkv")
     reader.follow("Include the secured cluster")
     reader.follow("Connect an application")
 
     assert reader.shell("docker compose run --rm app id -u") == "1000"
     secret = reader.directory / "dkv.env"
     assert secret.stat().st_mode & 0o077 == 0
+    assert reader.shell("git init --quiet && git check-ignore dkv.env") == "dkv.env"
     assert re.search(r"-----END [A-Z ]+-----'\n\Z", secret.read_text()), "text follows the bundle"
     with pytest.raises(AssertionError, match="denied"):
         reader.shell("docker compose run --rm app dkvctl put other value")

@@ -19,6 +19,7 @@ from tests.support.workload.process import (
     WorkloadProcess,
     workload_in,
 )
+from tests.system.compose.guide import read_blocks
 
 INITIAL_MEMBERS = ("dkv-0", "dkv-1", "dkv-2")
 # Chart values for ids like those that OpenShift assigns: an unnamed user in the root group.
@@ -74,6 +75,12 @@ class Namespace:
     def helm(self, *args: str) -> str:
         return self.cluster.run("helm", "--namespace", self.name, *args, _TIMEOUT)
 
+    def follow(self, heading: str) -> None:
+        """Run the commands in a section of docs/kubernetes.md."""
+        alias = f'kubectl() {{ command kubectl --namespace {self.name} "$@"; }}'
+        for block in read_blocks(heading, "docs/kubernetes.md"):
+            self.cluster.run("sh", "-ec", f"{alias}\n{block.content}", cwd=self.directory)
+
     def ctl_outside(self, *args: str) -> str:
         """Run dkvctl on this machine, without the user's variables that kubectl may need."""
         return self.cluster.run(_DKVCTL, *args, cwd=self.directory, env=os.environ)
@@ -114,6 +121,7 @@ class Namespace:
         self.start_client()
         self.install_chart(*values)
         self.wait_healthy()
+        self.follow("Turn bootstrapping off")
 
     def install_chart(self, *values: str, wait: bool = True, chart: str = _CHART) -> None:
         values += self._image_values()

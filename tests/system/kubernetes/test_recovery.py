@@ -5,7 +5,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from tests.system.kubernetes.namespace import Namespace
+from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 
 
 def test_pod_with_lost_volume_rejoins_after_member_replace(dkv: Namespace) -> None:
@@ -23,6 +23,34 @@ def test_pod_with_lost_volume_rejoins_after_member_replace(dkv: Namespace) -> No
             dkv.wait_replaced(pod, uid)
     assert dkv.restarts(pod) == 0
     assert workload.report.errors == []
+
+
+def test_cluster_that_loses_all_volumes_starts_empty_only_on_purpose(dkv: Namespace) -> None:
+    dkv.install()
+    dkv.ctl("put", "greeting", "hello")
+    dkv.lose_volumes(*INITIAL_MEMBERS)
+    dkv.wait_log("dkv-0", "restore-guard")
+    assert not dkv.get("statefulset", "dkv")["status"].get("readyReplicas")
+    # A restore must accept the ConfigMap, although Helm has not created it.
+    dkv.upgrade("restore.until=2020-01-31T12:00:00Z", wait=False)
+
+    dkv.helm("uninstall", "dkv", "--wait")
+    dkv.follow("Uninstall the chart")
+    dkv.install_chart()
+    assert "greeting" not in dkv.ctl("list")
+
+
+def test_upgrade_turns_bootstrapping_off_only_after_a_pod_was_ready(dkv: Namespace) -> None:
+    dkv.install_chart("initialMembers=1", "replicas=1", wait=False)  # The Secrets are missing.
+    dkv.upgrade(wait=False)
+    assert "dkv-restore-guard" not in dkv.kubectl("get", "configmaps")
+    dkv.apply_secrets()
+    dkv.wait_rollout()
+    dkv.upgrade()
+    for revision in ("2", "3"):
+        dkv.helm("rollback", "dkv", revision, "--wait")
+    dkv.lose_volumes("dkv-0")
+    dkv.wait_log("dkv-0", "restore-guard")
 
 
 def _save_snapshot(dkv: Namespace, destination: Path) -> None:

@@ -122,6 +122,23 @@ def test_cluster_returns_after_all_hosts_crash(site: Site) -> None:
     put_and_back_up(site, "after-crash")
 
 
+def test_members_without_their_disks_do_not_bootstrap(site: Site) -> None:
+    site.workstation.run("dkvctl put greeting before-loss")
+    for host in site.hosts:
+        host.run(f"systemctl stop {host.unit}")
+    for host in site.initial_members:
+        host.run(f"mv /var/lib/dkv/$NAME /var/lib/lost; systemctl start {host.unit}")
+    for host in site.initial_members:
+        host.wait_for_log("found neither a running cluster")
+    for host in site.initial_members:
+        host.run(f"systemctl stop {host.unit}; rm -r /var/lib/dkv/$NAME")
+        host.run("mv /var/lib/lost /var/lib/dkv/$NAME")
+    for host in site.hosts:
+        host.run(f"systemctl start {host.unit}")
+    wait_until_healthy(site)
+    assert site.workstation.run("dkvctl get greeting") == "before-loss"
+
+
 def test_killed_node_is_restarted(site: Site) -> None:
     n2 = site.hosts[1]
     n2.run(f"kill -KILL {n2.unit_property('MainPID')}")

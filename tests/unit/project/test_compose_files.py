@@ -113,6 +113,24 @@ def test_failed_restore_names_the_variable_for_each_option(tmp_path: Path, statu
     assert (result.returncode, explained) == (status, expected if status else {})
 
 
+@pytest.mark.parametrize(
+    ("page", "directory"), [("docs/operations/compose.md", "compose"), ("docs/kubernetes.md", ".")]
+)
+def test_git_ignores_the_secrets_that_guides_write(
+    tmp_path: Path, page: str, directory: str
+) -> None:
+    root = COMPOSE_DIRECTORY.parent
+    writers = r"(?:[^>-]> ?|keygen |mv \S+ |tar -c )([a-z][\w-]*\.[a-z]+|repository)\b"
+    names = set(re.findall(writers, (root / page).read_text()))
+    names.discard("dkv.env")  # It is written in the reader's own project.
+    paths = [f"{directory}/{name}".replace("repository", "repository/file") for name in names]
+    assert len(paths) > 3
+    subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
+    (tmp_path / ".gitignore").write_text((root / ".gitignore").read_text())
+    result = subprocess.run(["git", "check-ignore", *paths], cwd=tmp_path, capture_output=True)
+    assert result.stdout.decode().split() == paths
+
+
 # -- the merged configuration ----------------------------------------------------------------------
 @pytest.fixture(scope="module")
 def services() -> dict[str, Any]:

@@ -56,6 +56,7 @@ def test_waits_until_healthy_and_prints_link_and_command(tmp_path: Path) -> None
     [
         ("up", "the cause"),
         ("health", "the cause\n\nError: the cluster did not become healthy within 0s"),
+        ("dkv-node", "the cause\n\nError: n1 did not become ready within 0s"),
         ("dashboard", "the cause\n\nError: the dashboard did not start within 0s"),
         ("backup", "Error: the cluster is running, but has no backup yet"),
     ],

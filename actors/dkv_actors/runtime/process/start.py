@@ -52,9 +52,14 @@ from dkv_actors.runtime.storage.log_db import WAL_BYTES
 
 _JOIN_RETRY_S = 1.0
 _DISCOVERY_INTERVAL_S = 2.0  # Most clusters finish bootstrapping before the first attempt.
+_START_AFRESH = (
+    "To give up the data and start an empty cluster, stop all members, empty their data "
+    "directories, and omit --initial-cluster-state. Compose and the Helm chart set that option "
+    "until you delete the volume or ConfigMap whose name ends in restore-guard"
+)
 _NO_CLUSTER = (
     "found neither a running cluster nor a restored member. Start the other members, or, if all "
-    "have lost their data, run `dkv restore` for one of them"
+    f"have lost their data, run `dkv restore` for one of them. {_START_AFRESH}"
 )
 _OTHER_RESTORE = "another member has been restored from a backup, and this node has no data"
 _UNKNOWN_DIRECTORY = (
@@ -158,8 +163,7 @@ def _describe_no_contacts(settings: Settings) -> str:
         f"the node in {settings.data_dir} must join an existing cluster, but no other members "
         "are configured; list them in --initial-cluster. If the node has lost its data, also "
         f"run `dkvctl member replace {settings.name}`. If it is the only member, run `dkv "
-        "restore`. To bootstrap a new cluster without any data, use an empty data directory and "
-        "omit --initial-cluster-state"
+        f"restore`. {_START_AFRESH}"
     )
 
 
