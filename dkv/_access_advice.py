@@ -74,8 +74,8 @@ def _widen(access: KeyAccess) -> KeyAccess:
 
 
 def _commands(name: str, grants: list[KeyAccess]) -> list[str]:
-    options = []
-    raw_options = []
+    options: list[str] = []
+    raw_options: list[str] = []
     role_commands = []
     for start, end, write in grants:
         option = "--write" if write else "--read"

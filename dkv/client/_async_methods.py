@@ -424,7 +424,7 @@ class AsyncMethods(ABC):
                 on_overwrite([item.key for item in overwritten])
             conditions = _copy.overwrites_only(overwritten, [*leases], op.prefix, revision)
         if on_overwrite is None:
-            return await self._call(CallSpec(calls.encode(op), calls.raw_result), timeout)
+            return await self._call(calls.copy(op), timeout)
         try:
             outcome = await self._call(_copy.copy_if(conditions, op), timeout)
         except ConditionFailed:

@@ -415,7 +415,7 @@ class SyncMethods(ABC):
                 on_overwrite([item.key for item in overwritten])
             conditions = _copy.overwrites_only(overwritten, [*leases], op.prefix, revision)
         if on_overwrite is None:
-            return self._call(CallSpec(calls.encode(op), calls.raw_result), timeout)
+            return self._call(calls.copy(op), timeout)
         try:
             outcome = self._call(_copy.copy_if(conditions, op), timeout)
         except ConditionFailed:

@@ -307,6 +307,11 @@ def add(key: Key, by: int) -> CallSpec[int]:
     return CallSpec(encode(ops.Add(as_bytes(key), by)), raw_result)
 
 
+def copy(op: ops.Copy) -> CallSpec[int]:
+    """Build the call that copies or moves the keys under a prefix."""
+    return CallSpec(encode(op), raw_result)
+
+
 def lease_grant(lease: int, ttl: float) -> CallSpec[int]:
     """Build a lease grant, whose result is the lease id."""
     return CallSpec(encode(ops.LeaseGrant(lease, ttl_ms(ttl))), lambda _response: lease)
