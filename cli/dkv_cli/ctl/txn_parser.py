@@ -165,7 +165,7 @@ def _separate_options(tokens: list[bytes]) -> tuple[list[bytes], dict[str, int]]
 # -- tokens --------------------------------------------------------------------------------------
 def _tokenize(text: bytes) -> list[bytes]:
     """Split a line into tokens, keeping their quotes."""
-    tokens = []
+    tokens: list[bytes] = []
     text = text.strip()
     position = 0
     while position < len(text):
