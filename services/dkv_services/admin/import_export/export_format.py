@@ -103,8 +103,11 @@ class ExportChecker:
                 "delete its first and last lines to skip this check"
             )
 
-    def add_line(self, line: str) -> None:
-        """Record a line between the header and the trailer."""
+    def add_entry(self, line: str, fields: Any) -> None:
+        """Record what is between the header and the trailer, as text and parsed."""
+        if not line.lstrip().startswith('{"key": ') and isinstance(fields, dict):
+            # A tool such as jq has changed the layout, so restore the line that was hashed.
+            line = dump_json({name: fields.get(name) for name in ("key", "value")})
         self._checksum.add(line.encode())
 
     def finish(self) -> None:

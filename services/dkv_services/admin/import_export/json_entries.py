@@ -48,7 +48,7 @@ BASE64_FIELDS_BY_ORIGIN = {
 def find_origin(fields: JsonObject) -> Origin | None:
     """Return who wrote an object, or None if its fields do not show it."""
     if "flags" in fields:
-        is_consul = isinstance(fields["flags"], int) and fields.keys() <= _CONSUL_FIELDS
+        is_consul = isinstance(fields["flags"], int | float) and fields.keys() <= _CONSUL_FIELDS
         return Origin.CONSUL if is_consul else None
     if "mod_revision" not in fields and "create_revision" not in fields:
         return None

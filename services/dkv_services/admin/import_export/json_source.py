@@ -13,6 +13,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import IO, Any
 
+import msgspec
+
 from dkv._host.text import printable, quote_key
 from dkv._host.text_input import decode_text, read_lines
 from dkv._limits import MIB
@@ -38,12 +40,11 @@ from dkv_services.admin.import_export.source_items import (
     SourceError,
     SourceItem,
 )
-from dkv_services.formatting.json_values import JsonObject, bytes_from_json, dump_json
+from dkv_services.formatting.json_values import JsonObject, bytes_from_json
 
 # The limit of a line, and of a document. The largest value fits, even if each byte is an escape.
 MAX_JSON_BYTES = 100 * MIB
 _MAX_KEYS_WITHOUT_VALUE = 100_000
-_NOT_JSON = object()
 _NOT_WHITE_SPACE = re.compile(r"\S")
 _KEYS_ONLY_MESSAGE = (
     "etcdctl's output has no values, as with --keys-only; run it without that option. If the "
@@ -78,26 +79,32 @@ def read_json(
 
 
 # -- from text to JSON values --------------------------------------------------------------------
-def _parse(file: IO[bytes], name: str) -> Iterator[tuple[str, str | None, Any]]:
-    """Yield each value's position for messages, its text if that is one line, and the value."""
+def _parse(file: IO[bytes], name: str) -> Iterator[tuple[str, str, Any]]:
+    """Yield each value's position, its line or "", and the value or the parser's error."""
     has_values = False
     for number, line in enumerate(read_lines(file, name, MAX_JSON_BYTES), 1):
         try:
-            value = json.loads(line)
+            value = msgspec.json.decode(line)
             has_values = True
-        except (ValueError, RecursionError) as error:
+        except (msgspec.DecodeError, RecursionError) as error:
             if not line.strip():
                 continue
-            if not has_values and _begins_document(line.strip(), error):
+            if not has_values and _begins_document(line.strip()):
                 yield from _parse_document(_read_document(file, name, line, number), number)
                 return
-            value = _NOT_JSON
+            value = error
         yield f"line {number}", line, value
 
 
-def _begins_document(line: str, error: Exception) -> bool:
-    is_unfinished = isinstance(error, json.JSONDecodeError) and not error.doc[error.pos :].strip()
-    return line.startswith("[") or (line.startswith("{") and is_unfinished)
+def _begins_document(line: str) -> bool:
+    """Tell the start of a document from a broken line: it ends early, or another object follows."""
+    if not line.startswith("{"):
+        return line.startswith("[")
+    try:
+        json.loads(line)
+    except (ValueError, RecursionError) as error:
+        return isinstance(error, json.JSONDecodeError) and line[error.pos :][:1] in ("", "{")
+    return False
 
 
 def _read_document(file: IO[bytes], name: str, first_line: str, number: int) -> str:
@@ -111,10 +118,10 @@ def _read_document(file: IO[bytes], name: str, first_line: str, number: int) -> 
     return f"{first_line}\n{decode_text(rest, name, first_line=number + 1)}"
 
 
-def _parse_document(text: str, first_line: int) -> list[tuple[str, None, Any]]:
+def _parse_document(text: str, first_line: int) -> list[tuple[str, str, Any]]:
     """Parse a value, or several in a row, as `jq` prints them."""
     decoder = json.JSONDecoder()
-    values: list[tuple[str, None, Any]] = []
+    values: list[tuple[str, str, Any]] = []
     end = 0
     while start := _NOT_WHITE_SPACE.search(text, end):
         try:
@@ -124,7 +131,7 @@ def _parse_document(text: str, first_line: int) -> list[tuple[str, None, Any]]:
             raise SourceError(f"invalid or truncated JSON at {position}: {error.msg}") from None
         except (ValueError, RecursionError):
             raise SourceError("the JSON is nested too deeply, or has a huge number") from None
-        values.append((f"object {len(values) + 1}", None, value))
+        values.append((f"object {len(values) + 1}", "", value))
     return values
 
 
@@ -147,7 +154,7 @@ class _Reader:
         self._without_value: list[SourceItem] = []
         self._has_etcd_values = False
 
-    def read(self, name: str, line: str | None, value: Any) -> list[SourceItem]:
+    def read(self, name: str, line: str, value: Any) -> list[SourceItem]:
         """Return the items of a value. A list is checked whole before any of it is imported."""
         self._is_empty = False
         if isinstance(value, list):
@@ -184,19 +191,20 @@ class _Reader:
         return [
             item
             for number, fields in enumerate(objects, 1)
-            for item in self._read_object(f"entry {number} of {name}", None, fields, origin)
+            for item in self._read_object(f"entry {number} of {name}", "", fields, origin)
         ]
 
     def _read_object(
-        self, name: str, line: str | None, fields: Any, origin: Origin | None
+        self, name: str, line: str, fields: Any, origin: Origin | None
     ) -> list[SourceItem]:
         if is_boundary(fields):
             self._export.add_boundary(fields)
             return []
         if self._export.header is not None:
-            self._export.add_line(line or dump_json(fields))
-        if fields is _NOT_JSON:
-            return [_skip(name, "not valid JSON")]
+            self._export.add_entry(line, fields)
+        if isinstance(fields, Exception):
+            cause = str(fields).removeprefix("JSON is malformed: ")
+            return [SkippedItem(name, f"not valid JSON: {cause}", "not valid JSON")]
         if not isinstance(fields, dict) or "key" not in fields:
             return [_skip(name, 'expected a JSON object with "key" and "value" fields')]
         if self._export.header is not None:

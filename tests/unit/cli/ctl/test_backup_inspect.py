@@ -194,7 +194,7 @@ def test_empty_export_names_the_prefix(backup: Backup) -> None:
     assert 'no keys start with "typo/"' in backup.run("export typo/ --file FILE").stderr
     backup.kv.put("leased/a", "1", ttl=60)
     backup.ship()
-    for prefix in ("a/", "leased/"):
+    for prefix in ("leased/", "a/"):
         assert "no keys" not in backup.run(f"export {prefix} --file FILE --force").stderr
 
 
@@ -267,7 +267,14 @@ def test_export_equals_that_of_the_cluster_at_every_revision(backup: Backup) -> 
         assert backup.file.read_bytes() == expected.getvalue()
         assert ("skipped 1 key" in notes) == bool(summary.leased_count)
         assert ("deleted 1 key" in notes) == (revision == 16)
-    assert "0 keys" in backup.run("export a/ --file FILE --force --to-revision 0").stderr
+    assert "0 keys" in backup.run("export a/ --to-revision 0").stderr
+
+
+def test_export_of_no_keys_keeps_a_file_that_has_some(backup: Backup) -> None:
+    backup.run("export a/ --file FILE")
+    before = backup.file.read_bytes()
+    assert "is unchanged" in backup.run("export typo/ --file FILE --force", Exit.USAGE).stderr
+    assert backup.file.read_bytes() == before
 
 
 def test_failed_export_writes_nothing(backup: Backup, capfd: pytest.CaptureFixture[str]) -> None:

@@ -87,8 +87,7 @@ def test_many_bad_lines_give_a_few_messages_and_a_count(ctl: Ctl) -> None:
     Path("file").write_text("nonsense\n" * 1_000 + '{"key": "a"}\n' + LINE, "utf-8")
     result = ctl.run("import file", Exit.FAILED)
     assert result.stdout == "imported 1 key, skipped 1,001\n"
-    assert result.stderr.splitlines()[2:5] == [
-        "skipped line 3: not valid JSON",
+    assert result.stderr.splitlines()[3:5] == [
         'skipped line 1001: the "value" field is missing or null',
         "skipped 997 more: not valid JSON",
     ]

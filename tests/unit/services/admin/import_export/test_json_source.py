@@ -72,6 +72,7 @@ def test_every_layout_gives_the_same_keys(objects: list[Any]) -> None:
         _lines(objects),
         _lines(objects, sort_keys=True),
         _lines(objects, indent=2),
+        _lines(objects).replace("\n", "\r"),
         json.dumps(objects),
         json.dumps(objects, indent="\t"),
         "[" + ",\n".join(map(json.dumps, objects)) + "]",
@@ -183,7 +184,7 @@ def test_invalid_line_is_skipped(line: str) -> None:
 def test_export_is_verified_and_never_decoded_in_any_layout() -> None:
     export = _export(b"", b"YQ==", "é".encode())
     objects = [json.loads(line) for line in export.splitlines()]
-    for text in (export.decode(), _lines(objects, indent=2), json.dumps(objects)):
+    for text in (export.decode(), _lines(objects, separators=",:"), json.dumps(objects, indent=2)):
         assert _read(text) == [(b"YQ==", b"eA=="), ("é".encode(), b"eA==")]
         with pytest.raises(SourceError, match="checksum mismatch"):
             _read(text.replace("YQ==", "Yg=="))
