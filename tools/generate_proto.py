@@ -2,7 +2,7 @@
 
 The output is committed, so installing dkv needs no protobuf compiler. This script needs the
 `proto` dependency group. Generated code only runs on a protobuf at least as new as its compiler,
-so that group pins the grpcio-tools release that matches dkv's minimum protobuf version.
+so that group pins a grpcio-tools release that is no newer than dkv's minimum protobuf version.
 
 The output ends with a hash of the .proto file. `--check` compares it without the compiler, so that
 `make regenerate` installs that only if the file has changed.

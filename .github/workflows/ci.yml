@@ -45,7 +45,7 @@ jobs:
         with:
           version: v4.2.0
       # .ci/run installs SeaweedFS and Biome with micromamba.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none

@@ -70,7 +70,7 @@ jobs:
         with:
           fetch-depth: 0 # the upgrade test runs the previous release
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
@@ -114,7 +114,7 @@ jobs:
       - uses: azure/setup-helm@v5
         with:
           version: v4.2.0
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
