@@ -14,14 +14,16 @@ import click
 from dkv._errors import Misconfigured
 from dkv._host.clock import now_ms
 from dkv._host.users import as_caller
+from dkv_cli.output import print_warning
 from dkv_cli.parameter_types import DURATION, FILE, FILE_OR_DIRECTORY, IDENTIFIER, Integer
+from dkv_services.backup import stores
 from dkv_services.backup.encryption import (
     AgeIdentity,
     parse_recipient,
     read_identities,
     read_recipients,
 )
-from dkv_services.backup.object_store import parse_url
+from dkv_services.backup.object_store import ObjectStore, parse_url
 from dkv_services.backup.restore_point import AfterLastWriteError
 from dkv_services.backup.snapshot_files import has_encrypted_snapshots
 
@@ -83,6 +85,11 @@ class Time(click.ParamType[int]):
 
 URL = BackupUrl()
 TIME = Time()
+
+
+def open_store(url: str) -> ObjectStore:
+    """Open a store for a command that reads it. It waits out an outage, and says so."""
+    return stores.open_store(url, on_wait=print_warning)
 
 
 def load_identities(paths: Sequence[Path]) -> tuple[AgeIdentity, ...]:

@@ -102,7 +102,7 @@ COMMANDS = {
     "access user delete": "app",
     "access reset": "--yes",
     "backup keygen": "IDENTITY",
-    "backup run --once": "backups --no-encryption",
+    "backup run --once": "backups --no-encryption --create",
 }
 _PRINTS_TEXT = "has no JSON result"
 _WRITES_EXPORT = "writes an export, whose format tests/storage/golden records"

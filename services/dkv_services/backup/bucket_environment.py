@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from dkv._errors import Misconfigured
+from dkv._host.text_input import read_text
+from dkv._limits import MIB
 
 # Each cloud's CLI reads additional CAs from the file in this variable, but obstore does not.
 CA_VARIABLES = {
@@ -18,6 +20,7 @@ CA_VARIABLES = {
     "az": "REQUESTS_CA_BUNDLE",
 }
 _PEM_MARKER = "-----BEGIN CERTIFICATE-----"
+_MAX_CA_FILE_BYTES = 16 * MIB
 _SECRET_VARIABLE = r"(AWS|GOOGLE|AZURE)_\w*(KEY|KEY_BASE64|TOKEN|SECRET)"
 _MIN_SECRET_CHARS = 4  # Redacting a shorter placeholder would garble ordinary words.
 _PREFIXES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
@@ -71,21 +74,22 @@ def read_custom_cas(scheme: str) -> bytes:
     The variable may also hold the certificates themselves, so that a container needs no volume.
 
     Raises:
-        Misconfigured: The file is unreadable or has no certificate.
+        Misconfigured: The file is unreadable, is not UTF-8 text, or has no certificate.
     """
     variable = CA_VARIABLES[scheme]
     value = os.environ.get(variable, "")
     if not value or _PEM_MARKER in value:
-        return value.encode()
+        return value.removeprefix("\ufeff").encode()  # Helm's --set-file keeps a byte order mark.
     try:
-        certificates = Path(value).expanduser().read_bytes()
+        with Path(value).expanduser().open("rb") as file:
+            certificates = read_text(file, f"the file in {variable}", _MAX_CA_FILE_BYTES)
     except OSError as error:
         raise Misconfigured(
             f"cannot read the file in {variable}: {error.strerror}; check its path and permissions"
         ) from None
-    if _PEM_MARKER.encode() not in certificates:
+    if _PEM_MARKER not in certificates:
         raise Misconfigured(f"the file in {variable} has no certificate; use the PEM format")
-    return certificates
+    return certificates.encode()
 
 
 def checksum_options(scheme: str) -> dict[str, Any]:

@@ -12,10 +12,12 @@ from dkv_services.backup.bucket_environment import CA_VARIABLES, secret_values
 from dkv_services.backup.object_store import (
     BucketUrl,
     ObjectNotFoundError,
+    StorageBusyError,
     StorageDeniedError,
     StorageError,
     StorageFullError,
     StorageUnreachableError,
+    StorageUnsupportedError,
 )
 from dkv_services.formatting.text import escape
 
@@ -28,7 +30,7 @@ _CREDENTIAL_VARIABLES = {
 _METADATA_SERVICE = r"/latest/(api/token|meta-data)|/computeMetadata/|/metadata/identity/"
 # Where the explanation is in XML, in a token service's JSON, and in a failed bulk delete.
 _EXPLANATIONS = (
-    r"<(?:Message|Details|Region)>([^<]+)",
+    r"<(?:Message|Details|Region|AuthenticationErrorDetail)>([^<]+)",
     r'"(?:error_description|message)": ?"((?:[^"\\]|\\.)+)',
     r"failed for key \S+ (.+) \(code: ",
 )
@@ -42,6 +44,8 @@ _CONNECTION_CAUSES = (
 _SIGNED_PARAMETER = r"(?i)\b((?:sig|signature|token|credential)=|bearer )[^\s&,]+"
 # Unlike the names of objects, encoded secrets have upper-case letters.
 _ENCODED_SECRET = r"(?=[\w+/%=]*[A-Z])[\w+/%=]{40,}"
+_INVALID_PATH = r'InvalidPath \{\s+source: \w+ \{\s+path: "((?:[^"\\]|\\.)*)"'
+_UNSUPPORTED_CHECKSUM = r"(?is)^(?=.*checksum).*(not ?implemented|(un|not )supported)"
 _MAX_REASON_CHARS = 600  # Amazon's explanation of a denial includes two resource names.
 
 _ADVICE_BY_CODE = {
@@ -60,13 +64,20 @@ _ADVICE_BY_REASON = {
     r"InvalidCertificate\((Expired|NotValidYet)": "check its dates, and this machine's clock",
     "InvalidContentType": "if the server does not use TLS, start the endpoint with http://",
     "configured region|region .*is wrong|IllegalLocation": "set AWS_REGION to the bucket's region",
-    "(?i)(?=.*checksum).*(not ?implemented|(un|not )supported)": "set "
-    "AWS_REQUEST_CHECKSUM_CALCULATION=when_required",
+    "(?i)not valid in the specified (key )?time frame|signed expiry time": "renew the SAS token, "
+    "and restart the command",
     "(?i)immutable|retention ?policy|protected by object lock|WORM protected": "keep backups for "
     "longer than the bucket locks them",
 }
+_ADVICE_BY_SETTING = {
+    "Account must be specified": f"set {_CREDENTIAL_VARIABLES['az']}",
+    "unknown variant|missing field `private_key`": "Google's federated and impersonated "
+    "credentials are not supported, so use a service account's key, or the identity of the "
+    "machine or pod",
+}
 _ADVICE_BY_CLASS = {
     StorageFullError: "raise the quota or keep fewer backups",
+    StorageBusyError: "check the server and the connection to it",
     StorageUnreachableError: "check the server and the connection to it",
     StorageDeniedError: (
         "check the credentials' permissions (docs/reference/backup.md#bucket-permissions)"
@@ -85,6 +96,13 @@ def to_storage_error(error: Exception, action: str, location: BucketUrl, name: s
     """
     text = str(error)
     url = f"{location}/{name}".removesuffix("/")
+    if path := _find(_INVALID_PATH, text):
+        # obstore has already escaped the name, and cannot skip the object.
+        return StorageError(
+            f'cannot {action} {url}: the bucket has an object named "{path}", and dkv cannot list '
+            "names with `//`, `.` or `..` between slashes, or control characters; "
+            "rename or delete it"
+        )
     status = _find(r"status code: (\d{3})", text)
     code = _find(r"(?:<Code>|\(code: )([\w.]{1,64})", text)
     reason = _describe_response(text, status, code) if status or code else _describe_failure(error)
@@ -97,20 +115,32 @@ def to_storage_error(error: Exception, action: str, location: BucketUrl, name: s
     has_bucket = code not in ("NoSuchBucket", "ContainerNotFound")
     if isinstance(error, FileNotFoundError) and action == "read" and has_bucket:
         return ObjectNotFoundError(f"{url} does not exist")
-    error_class = _classify(text, status, code)
+    error_class = _classify(text, status, code, reason)
     advice = _find_advice(code, reason, location.scheme) or _ADVICE_BY_CLASS.get(error_class)
     return error_class(f"cannot {action} {url}: {reason}" + (f"; {advice}" if advice else ""))
 
 
-def _classify(text: str, status: str, code: str) -> type[StorageError]:
+def describe_invalid_settings(error: Exception) -> str:
+    """Return why obstore has rejected the environment variables, and what to do."""
+    reason = _summarize(error)
+    matches = (text for sign, text in _ADVICE_BY_SETTING.items() if re.search(sign, reason))
+    return f"{reason}; {next(matches, 'check the environment variables')}"
+
+
+def _classify(text: str, status: str, code: str, reason: str) -> type[StorageError]:
     if status == "507" or code.endswith(("QuotaExceeded", "StorageFull")):
         return StorageFullError
-    if code in ("InvalidObjectState", "RequestTimeTooSkewed", "NotImplemented"):
-        return StorageError  # Their statuses would suggest a denial or a temporary failure.
+    if status == "501" or code == "NotImplemented" or re.search(_UNSUPPORTED_CHECKSUM, reason):
+        return StorageUnsupportedError
+    if code in ("InvalidObjectState", "RequestTimeTooSkewed"):
+        return StorageError  # Their statuses would suggest a denial.
     if status in ("401", "403") or code in ("AccessDenied", "ExpiredToken", "InvalidToken"):
         return StorageDeniedError
-    if status.startswith("5") or status == "429" or "HTTP error" in text:
-        return StorageUnreachableError
+    if status.startswith("5") or status in ("408", "429"):
+        return StorageBusyError
+    if "HTTP error" in text:
+        has_stalled = "TimedOut" in text and not re.search(r"Error\(\s*Connect,", text)
+        return StorageBusyError if has_stalled or "kind: Body" in text else StorageUnreachableError
     return StorageError
 
 
@@ -137,12 +167,12 @@ def _describe_failure(error: Exception) -> str:
     # Put the nested errors on one line.
     text = re.sub(r"(?<=[(\[]) |, (?=[)\]])|,(?= })", "", " ".join(str(error).split()))
     if "HTTP error" not in text:
-        return summarize_error(error)
+        return _summarize(error)
     server = _find(r"https?://(?:[^/\s]*@)?([^/\s?]+)", text) or "the server"
     if "TimedOut" in text:
         return f"the connection to {server} timed out"
     causes = (_find(pattern, text) for pattern in _CONNECTION_CAUSES)
-    cause = next(filter(None, causes), summarize_error(error))
+    cause = next(filter(None, causes), _summarize(error))
     return f"the connection to {server} failed: {_sanitize(_cut_at_unmatched_bracket(cause))}"
 
 
@@ -155,7 +185,7 @@ def _cut_at_unmatched_bracket(text: str) -> str:
     return text
 
 
-def summarize_error(error: Exception) -> str:
+def _summarize(error: Exception) -> str:
     """Return the first line of obstore's message, without URLs and quoted values."""
     line = str(error).partition("\n")[0]
     line = re.sub(r"^Generic \w+ error: |Error performing .*? - ", "", line)

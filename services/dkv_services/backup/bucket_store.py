@@ -4,7 +4,7 @@ obstore speaks the protocols, and finds the credentials in each cloud's usual en
 or at its metadata service.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from functools import cache, partial
@@ -21,17 +21,27 @@ from dkv_services.backup.bucket_environment import (
     prepare_environment,
     read_custom_cas,
 )
-from dkv_services.backup.bucket_errors import summarize_error, to_storage_error
-from dkv_services.backup.object_store import BucketUrl, StoredObject
-from dkv_services.backup.streams import CHUNK_BYTES, Feeder, reader_from, writer_to
+from dkv_services.backup.bucket_errors import describe_invalid_settings, to_storage_error
+from dkv_services.backup.object_store import (
+    BucketUrl,
+    StorageDeniedError,
+    StorageError,
+    StorageUnreachableError,
+    StorageUnsupportedError,
+    StoredObject,
+)
+from dkv_services.backup.outages import OutageWaiter
+from dkv_services.backup.streams import CHUNK_BYTES, Feeder, Rewindable, reader_from, writer_to
 
 if TYPE_CHECKING:
-    from obstore import GetResult
+    from obstore import GetOptions
     from obstore.store import ClientConfig, RetryConfig
 
 # S3 allows 10,000 parts, so an object can have 78 GiB.
 PART_BYTES = 8 * 2**20
 _CONCURRENT_PARTS = 2
+# obstore takes no more than this from its input before it has seen the response to a part.
+_REWIND_BYTES = (_CONCURRENT_PARTS + 2) * PART_BYTES
 _NAMES_PER_REQUEST = 1_000
 _RESPONSE_TIMEOUT_S = 15
 _RETRIES = 5
@@ -42,15 +52,24 @@ _OBSTORE_ERRORS = (BaseError, OSError, ValueError, NotImplementedError)
 class BucketStore:
     """Stores objects below a prefix in a bucket, which must exist.
 
+    Uploads have the checksum that S3 Object Lock requires, and deletes are sent in bulk. Some
+    S3-compatible servers lack either, so the store does without what its server has rejected.
+
     Args:
         location: The bucket and the prefix.
         timeout_s: Seconds of silence from the server after which a request fails.
+        on_wait: If given, listings and downloads wait out an outage, and tell it so.
 
     Raises:
         Misconfigured: The cloud's environment variables are invalid or incomplete.
     """
 
-    def __init__(self, location: BucketUrl, timeout_s: float = _RESPONSE_TIMEOUT_S) -> None:
+    def __init__(
+        self,
+        location: BucketUrl,
+        timeout_s: float = _RESPONSE_TIMEOUT_S,
+        on_wait: Callable[[str], None] | None = None,
+    ) -> None:
         self.url = str(location)
         self._location = location
         self._root = f"{location.path}/" if location.path else ""
@@ -58,44 +77,50 @@ class BucketStore:
         prepare_environment(location.scheme)
         self._client_with_timeout = cache(partial(_create_client, location))
         self._client = self._client_with_timeout(timeout_s)
+        self._waiter = OutageWaiter(on_wait)
+        has_checksums = bool(checksum_options(location.scheme))
+        self._has_checksums_by_multipart = {False: has_checksums, True: has_checksums}
+        self._has_bulk_delete = True
 
     def list(self, prefix: str = "") -> Iterator[StoredObject]:
         """Yield the objects whose names start with `prefix`."""
         full_prefix = self._root + prefix
         directory = full_prefix.rpartition("/")[0]  # obstore matches only whole path segments.
-        with self._storage_errors("list"):
-            pages = self._client.list(directory or None, chunk_size=_NAMES_PER_REQUEST)
-            for entry in chain.from_iterable(pages):
-                if entry["path"].startswith(full_prefix):
-                    yield StoredObject(entry["path"].removeprefix(self._root), entry["size"])
+        # Not every server lists in order, so a broken listing has to start again.
+        seen: set[str] = set()
+
+        def list_unseen() -> Iterator[StoredObject]:
+            with self._storage_errors("list"):
+                pages = self._client.list(directory or None, chunk_size=_NAMES_PER_REQUEST)
+                for entry in chain.from_iterable(pages):
+                    path = entry["path"]
+                    if path.startswith(full_prefix) and path not in seen:
+                        seen.add(path)
+                        yield StoredObject(path.removeprefix(self._root), entry["size"])
+
+        return self._waiter.persist(list_unseen)
 
     @contextmanager
     def open_read(self, name: str) -> Iterator[IO[bytes]]:
-        """Start to download an object."""
-        with self._storage_errors("read", name):
-            response = self._client.get(self._root + name)
-        yield reader_from(self._download(name, response))
-
-    def _download(self, name: str, response: "GetResult") -> Iterator[bytes]:
-        """Yield an object's data, resuming a broken download for as long as it makes progress."""
-        metadata = response.meta
+        """Start to download an object. A broken download is resumed."""
+        options: GetOptions = {}
         offset = 0
-        with self._storage_errors("read", name):
-            while True:
-                start = offset
-                try:
-                    for chunk in response.stream(min_chunk_size=CHUNK_BYTES):
-                        offset += len(chunk)
-                        yield bytes(chunk)
-                except BaseError:
-                    if offset == start:
-                        raise
-                else:
-                    return
-                response = self._client.get(
-                    self._root + name,
-                    options={"range": {"offset": offset}, "if_match": metadata["e_tag"]},
-                )
+
+        def download_rest() -> Iterator[bytes]:
+            nonlocal offset
+            with self._storage_errors("read", name):
+                response = self._client.get(self._root + name, options=options)
+                if not options:
+                    options["if_match"] = response.meta["e_tag"]
+                    yield b""
+                for chunk in response.stream(min_chunk_size=CHUNK_BYTES):
+                    offset += len(chunk)
+                    options["range"] = {"offset": offset}
+                    yield bytes(chunk)
+
+        chunks = self._waiter.persist(download_rest)
+        next(chunks)  # This raises if the object does not exist.
+        yield reader_from(chunks)
 
     @contextmanager
     def open_write(self, name: str) -> Iterator[IO[bytes]]:
@@ -108,30 +133,65 @@ class BucketStore:
             yield stream
 
     def _upload(self, name: str, chunks: Iterator[bytes]) -> None:
-        path = self._root + name
         head = b"".join(islice(chunks, PART_BYTES // CHUNK_BYTES))
+        is_multipart = len(head) >= PART_BYTES
         # The server is silent until it has received a whole request, so the timeout applies per
         # MiB. Rounding up to a power of two keeps the number of clients small.
         mebibytes = 2 ** (len(head) // 2**20).bit_length()
-        client = self._client_with_timeout(self._timeout_s * mebibytes)
-        with self._storage_errors("write", name):
-            if len(head) < PART_BYTES:
-                client.put(path, head, use_multipart=False)
-            else:
-                data = chain([head], chunks)
-                client.put(path, data, chunk_size=PART_BYTES, max_concurrency=_CONCURRENT_PARTS)
+
+        def put(rest: Iterator[bytes], *, checksums: bool) -> None:
+            client = self._client_with_timeout(self._timeout_s * mebibytes, checksums=checksums)
+            with self._storage_errors("write", name):
+                client.put(
+                    self._root + name,
+                    chain([head], rest) if is_multipart else head,
+                    use_multipart=is_multipart,
+                    chunk_size=PART_BYTES,
+                    max_concurrency=_CONCURRENT_PARTS,
+                )
+
+        if not self._has_checksums_by_multipart[is_multipart]:
+            put(chunks, checksums=False)
+            return
+        rewindable = Rewindable(chunks, _REWIND_BYTES - len(head))
+        try:
+            put(rewindable.read(), checksums=True)
+        except StorageUnsupportedError:
+            if not rewindable.can_rewind:
+                raise
+            put(rewindable.read_again(), checksums=False)
+            self._has_checksums_by_multipart[is_multipart] = False
 
     def delete(self, names: Iterable[str]) -> None:
-        """Delete objects, in batches where the cloud supports that."""
+        """Delete objects, in batches where the server supports that."""
         paths = (self._root + name for name in names)
         while batch := tuple(islice(paths, _NAMES_PER_REQUEST)):
-            with self._storage_errors("delete from"):
-                try:
+            if self._location.scheme == "s3":
+                self._delete_from_s3(batch)
+            else:
+                self._delete_batch(self._client, batch)
+
+    def _delete_from_s3(self, batch: tuple[str, ...]) -> None:
+        if self._has_bulk_delete:
+            try:
+                with self._storage_errors("delete from"):
                     self._client.delete(batch)
-                except FileNotFoundError:  # On GCS and Azure, a missing object ends the batch.
-                    for path in batch:
-                        with suppress(FileNotFoundError):
-                            self._client.delete(path)
+                return
+            except (StorageUnreachableError, StorageDeniedError):
+                raise
+            except StorageError:
+                pass  # A server that does not know the request may answer with almost any error.
+        self._delete_batch(self._client_with_timeout(self._timeout_s, bulk_delete=False), batch)
+        self._has_bulk_delete = False
+
+    def _delete_batch(self, client: "obstore.store.ObjectStore", batch: tuple[str, ...]) -> None:
+        with self._storage_errors("delete from"):
+            try:
+                client.delete(batch)
+            except FileNotFoundError:  # On GCS and Azure, a missing object ends the batch.
+                for path in batch:
+                    with suppress(FileNotFoundError):
+                        client.delete(path)
 
     @contextmanager
     def _storage_errors(self, action: str, name: str = "") -> Iterator[None]:
@@ -141,7 +201,9 @@ class BucketStore:
             raise to_storage_error(error, action, self._location, name) from None
 
 
-def _create_client(location: BucketUrl, timeout_s: float) -> "obstore.store.ObjectStore":
+def _create_client(
+    location: BucketUrl, timeout_s: float, *, checksums: bool = False, bulk_delete: bool = True
+) -> "obstore.store.ObjectStore":
     # By default obstore retries for three minutes, during which callers could report nothing.
     retry_config: RetryConfig = {
         "max_retries": _RETRIES,
@@ -155,14 +217,15 @@ def _create_client(location: BucketUrl, timeout_s: float) -> "obstore.store.Obje
     }
     if certificates := read_custom_cas(location.scheme):
         client_options["root_certificate"] = certificates
+    options = checksum_options(location.scheme) if checksums else {}
+    if not bulk_delete:
+        options["disable_bulk_delete"] = True
     try:
         return obstore.store.from_url(
             f"{location.scheme}://{location.bucket}",
             client_options=client_options,
             retry_config=retry_config,
-            **checksum_options(location.scheme),
+            **options,
         )
     except _OBSTORE_ERRORS as error:
-        raise Misconfigured(
-            f"cannot use {location}: {summarize_error(error)}; check the environment variables"
-        ) from None
+        raise Misconfigured(f"cannot use {location}: {describe_invalid_settings(error)}") from None

@@ -225,6 +225,12 @@ class Timeline:
             and other.objects[0].created_ms < self.objects[-1].created_ms
         )
 
+    def may_follow(self, other: "Timeline") -> bool:
+        """Return whether this timeline may have writes or rules that are newer than `other`'s."""
+        if self.cluster == other.cluster:
+            return self.id != other.id  # The branches of a fork have no order.
+        return self.revision >= other.revision or self.ran_beside(other)
+
     def without(self, excluded: Container[BackupObject]) -> "Timeline":
         """Return the timeline without some objects."""
         objects = [item for item in self.objects if item not in excluded]

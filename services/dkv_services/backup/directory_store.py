@@ -61,6 +61,7 @@ class DirectoryStore:
             Misconfigured: It is, and `create` is false.
         """
         with _storage_errors("write", self._root):
+            find_entry(self._root / GITIGNORE, follow_link=False)  # This refuses a planted path.
             entries = list_matching(self._root, "[!.]*")
             entries = [entry for entry in entries if entry.name != _LOST_AND_FOUND]
             if not entries and not create:

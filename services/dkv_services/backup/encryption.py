@@ -5,6 +5,7 @@ identity, decrypts it. pyrage is optional, so it is imported only when a key is 
 """
 
 import io
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
@@ -17,6 +18,7 @@ from dkv._errors import Misconfigured
 from dkv._host.extras import require_backup_extra
 from dkv._host.files import input_name, open_input
 from dkv._host.output_files import open_output
+from dkv._host.text_input import read_text
 from dkv._redaction import contains_secret_key
 from dkv_services.backup.file_format import BackupError
 from dkv_services.backup.streams import CHUNK_BYTES, Feeder, reader_from, writer_to
@@ -27,6 +29,12 @@ _MAX_KEY_FILE_BYTES = 2**20
 _MAX_HEADER_BYTES = 16 * 1024
 _HEADER_END = b"\n--- "
 _MAX_RECIPIENTS = 100  # Each takes 98 bytes of the header.
+_UNSUPPORTED_KEYS = {
+    "AGE-SECRET-KEY-PQ-|age1pq1": "post-quantum keys",
+    "AGE-PLUGIN-": "plugins",
+    "ssh-(rsa|ed25519) |-----BEGIN OPENSSH": "SSH keys",
+    "-----BEGIN AGE ENCRYPTED": "key files with a passphrase",
+}
 
 T = TypeVar("T")
 
@@ -68,13 +76,15 @@ class AgeIdentity:
     def parse(cls, secret: str) -> Self:
         """Return the identity for a private key, or raise `Misconfigured`."""
         pyrage = _pyrage()
+        _refuse_unsupported_key(secret)
         try:
             return cls(str(pyrage.x25519.Identity.from_str(secret).to_public()), secret)
         except pyrage.IdentityError:
             is_public = secret.startswith("age1")
             problem = "a public key cannot decrypt" if is_public else "not an age identity"
             raise Misconfigured(
-                f"{problem}; use the private key file from `dkvctl backup keygen` or `age-keygen`"
+                f"{problem}; use the private key file of a recipient that the backup was "
+                "encrypted to, with the key on a line of its own"
             ) from None
 
     def save(self, path: Path) -> None:
@@ -89,6 +99,7 @@ def parse_recipient(text: str) -> str:
     try:
         return str(pyrage.x25519.Recipient.from_str(text))
     except (pyrage.RecipientError, UnicodeError):
+        _refuse_unsupported_key(text)
         if isfile(text):
             raise Misconfigured("the recipient is a file; pass it with --recipients-file") from None
         problem = (
@@ -99,33 +110,48 @@ def parse_recipient(text: str) -> str:
         ) from None
 
 
+def _refuse_unsupported_key(text: str) -> None:
+    for pattern, kind in _UNSUPPORTED_KEYS.items():
+        if re.match(pattern, text):
+            raise Misconfigured(
+                f"age's {kind} are not supported, only X25519 keys; to use one for a snapshot, "
+                "pipe it through the `age` tool"
+            ) from None
+
+
 def read_recipients(path: Path) -> tuple[str, ...]:
     """Return the public keys in a file, or raise `Misconfigured` if it is invalid or has none."""
-    return _read_key_file(path, parse_recipient)
+    advice = "add the public key that `dkvctl backup keygen` prints"
+    return _read_key_file(path, parse_recipient, "age1", advice)
 
 
 def read_identities(path: Path) -> tuple[AgeIdentity, ...]:
     """Return the identities in a file, or raise `Misconfigured` if it is invalid or has none."""
-    return _read_key_file(path, AgeIdentity.parse)
+    advice = "use another copy of the private key, because a new one cannot decrypt the backup"
+    return _read_key_file(path, AgeIdentity.parse, "AGE-SECRET-KEY-", advice)
 
 
-def _read_key_file(path: Path, parse: Callable[[str], T]) -> tuple[T, ...]:
+def _read_key_file(
+    path: Path, parse: Callable[[str], T], key_start: str, advice: str
+) -> tuple[T, ...]:
     _pyrage()  # A missing package is not the fault of a line in the file.
     with open_input(path) as file:
-        data = file.read(_MAX_KEY_FILE_BYTES)
+        text = read_text(file, input_name(path), _MAX_KEY_FILE_BYTES)
     keys = []
-    lines = data.decode("utf-8-sig", errors="replace").splitlines()
-    for number, line in enumerate(map(str.strip, lines), 1):
+    for number, line in enumerate(map(str.strip, text.splitlines()), 1):
         if line and not line.startswith("#"):
             try:
                 keys.append(parse(line))
             except Misconfigured as error:
                 raise Misconfigured(f"{input_name(path)}, line {number}: {error}") from None
-    if not keys:
+    if keys:
+        return tuple(keys)
+    if key_start in text:
         raise Misconfigured(
-            f"{input_name(path)} contains no keys; create one with `dkvctl backup keygen`"
+            f"{input_name(path)} has its key in a comment, as if it had lost its line breaks; put "
+            f"the word that starts with {key_start} on a line of its own"
         )
-    return tuple(keys)
+    raise Misconfigured(f"{input_name(path)} contains no keys; {advice}")
 
 
 class _Cipher:

@@ -8,13 +8,15 @@ began later. But a drill outranks a cluster that keeps running beside it, so eit
 have the newer writes. Clocks may have been wrong, so they can only stop a restore, never allow one.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import NamedTuple
 
+from dkv_services.backup.ancestry import Relation, find_relation
 from dkv_services.backup.catalog import Timeline, find_timelines
 from dkv_services.backup.file_format import BackupError
 from dkv_services.backup.forks import FORK_PROBLEM, describe_branches
 from dkv_services.backup.object_store import StorageError
+from dkv_services.backup.repository import Repository
 from dkv_services.backup.restore_point import describe_timelines
 from dkv_services.backup.stores import open_store
 
@@ -35,14 +37,18 @@ class TimelineCheck(NamedTuple):
         self,
         revision: int,
         listed: Mapping[str, Sequence[Timeline]],
+        on_wait: Callable[[str], None],
         source: Timeline | None = None,
+        unrelated: Container[bytes] = (),
     ) -> int:
         """Fail if a timeline is newer than the source, unless it is superseded.
 
         Args:
             revision: The last revision of the source's timeline or snapshot.
             listed: The timelines of the repositories that have already been listed, by URL.
+            on_wait: As for `open_store`.
             source: The timeline to restore, or None for a snapshot.
+            unrelated: The ids of clusters that are known to have nothing to do with the source.
 
         Returns:
             The highest revision found. The restore must exceed it, or else the superseded timeline
@@ -53,11 +59,12 @@ class TimelineCheck(NamedTuple):
             StorageError: `backup_url` cannot be listed.
         """
         if self.backup_url and self.backup_url not in listed:
-            listed = {**listed, self.backup_url: _list_timelines(self.backup_url)}
+            listed = {**listed, self.backup_url: _list_timelines(self.backup_url, on_wait)}
         newer = [
             (url, item)
             for url in listed
             for item in listed[url]
+            if item.cluster not in unrelated
             if item.revision > revision or (source and item.ran_beside(source))
         ]
         if not newer:
@@ -79,9 +86,9 @@ class TimelineCheck(NamedTuple):
         return max(newest.revision, revision)
 
 
-def _list_timelines(url: str) -> list[Timeline]:
+def _list_timelines(url: str, on_wait: Callable[[str], None]) -> list[Timeline]:
     try:
-        return find_timelines(open_store(url).list(""))
+        return find_timelines(open_store(url, on_wait).list(""))
     except StorageError as error:
         raise type(error)(f"cannot check DKV_BACKUP_URL for newer writes: {error}") from error
 
@@ -105,7 +112,7 @@ def require_newest_timeline(timelines: Sequence[Timeline], source: Timeline) -> 
         )
 
 
-def require_single_timeline(timelines: Sequence[Timeline]) -> None:
+def require_single_timeline(repository: Repository, timelines: Sequence[Timeline]) -> None:
     """Raise `BackupError` if an unattended restore would have to choose a timeline.
 
     A leftover target could select the restored cluster's own timeline, and cut off its end.
@@ -117,11 +124,17 @@ def require_single_timeline(timelines: Sequence[Timeline]) -> None:
                 f"{FORK_PROBLEM}; choose a branch with --timeline ID (in the Helm chart, "
                 f"restore.timeline=ID):{describe_branches(timelines)}"
             )
+        problem = ""
         if any(item.ran_beside(newest) for item in timelines):
+            problem = "ran side by side, as in a drill"
+        elif any(
+            find_relation(repository, newest, item) is Relation.UNRELATED for item in timelines
+        ):
+            problem = "are unrelated"
+        if problem:
             raise BackupError(
-                "the repository has clusters that ran side by side, as in a drill; choose one with "
-                "--timeline ID (in the Helm chart, restore.timeline=ID):"
-                + describe_timelines(timelines)
+                f"the repository has clusters that {problem}; choose one with --timeline ID (in "
+                f"the Helm chart, restore.timeline=ID):{describe_timelines(timelines)}"
             )
         name = newest.id
         raise BackupError(

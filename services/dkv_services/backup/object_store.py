@@ -37,6 +37,14 @@ class StorageUnreachableError(StorageError, UnreachableError):
     """The service does not respond, or has a temporary failure."""
 
 
+class StorageBusyError(StorageUnreachableError):
+    """The server was reached, but has reported a temporary failure or has stalled."""
+
+
+class StorageUnsupportedError(StorageError):
+    """The server does not implement a request, or its checksum."""
+
+
 class StoredObject(NamedTuple):
     """An entry in the listing of a store.
 

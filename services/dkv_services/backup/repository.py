@@ -20,7 +20,11 @@ from dkv_services.backup.encryption import (
     unencrypted_warning,
 )
 from dkv_services.backup.file_format import OTHER_BACKUP_ADVICE, BackupError, BackupReader
-from dkv_services.backup.object_store import ObjectNotFoundError, ObjectStore
+from dkv_services.backup.object_store import (
+    ObjectNotFoundError,
+    ObjectStore,
+    StorageUnreachableError,
+)
 from dkv_services.backup.segments import SegmentReader
 
 _PREFETCHED_OBJECTS = 16
@@ -83,6 +87,10 @@ class Repository:
         self._expects_encryption = bool(identities)
         self._downloads: dict[BackupObject, Future[bytes]] = {}
         self._readable_recipients_tags: set[str] = set()
+
+    def streaming(self) -> "Repository":
+        """Return a reader without the cache and the warning, for a look at the start of objects."""
+        return Repository(self.store, self._identities)
 
     def timelines(self) -> list[Timeline]:
         """List the repository, and return its timelines with the most recently written last.
@@ -212,7 +220,9 @@ class Repository:
             self._warn(unencrypted_warning(item.name))
         with ExitStack() as exit_stack:
             stream: IO[bytes]
-            if download := self._downloads.pop(item, None):
+            download = self._downloads.pop(item, None)
+            # A store waits out an outage only on this thread.
+            if download and not isinstance(download.exception(), StorageUnreachableError):
                 stream = io.BytesIO(download.result())
             else:
                 stream = exit_stack.enter_context(self.store.open_read(item.name))

@@ -25,6 +25,8 @@ from dkv_services.backup.stores import open_store
 from dkv_services.backup.streams import CHUNK_BYTES, reader_from
 
 _EXISTS_HINT = "use --force to overwrite it"
+_AGE_ARMOR = b"-----BEGIN AGE ENCRYPTED"
+_PEEK_BYTES = 32  # This leaves room for a byte order mark or a blank line before the armor.
 
 
 @contextmanager
@@ -44,7 +46,7 @@ def create_snapshot(url: str, replace: bool) -> Iterator[IO[bytes]]:
         with open_output(location, replace=replace, exists_hint=_EXISTS_HINT) as stream:
             yield stream
         return
-    store, name = _locate_object(location)
+    store, name = _locate_object(location, None)
 
     def check_name_is_free() -> None:
         if not replace and _has_data(store, name):
@@ -56,8 +58,10 @@ def create_snapshot(url: str, replace: bool) -> Iterator[IO[bytes]]:
         check_name_is_free()  # obstore cannot make a multipart upload conditional.
 
 
-def is_snapshot(url: str) -> bool:
+def is_snapshot(url: str, on_wait: Callable[[str], None] | None = None) -> bool:
     """Return whether `url` names a file, a pipe or an object, rather than a directory or prefix.
+
+    `on_wait` is as for `open_store`.
 
     Raises:
         StorageError: The store cannot be read.
@@ -69,11 +73,11 @@ def is_snapshot(url: str) -> bool:
         return False
     try:
         # List first, because a repository's credentials may be valid only under its prefix.
-        if any(find_timelines([entry]) for entry in open_store(url).list()):
+        if any(find_timelines([entry]) for entry in open_store(url, on_wait).list()):
             return False
     except StorageDeniedError:
         return True  # Reading an object does not require the permission to list.
-    return _has_data(*_locate_object(location))
+    return _has_data(*_locate_object(location, on_wait))
 
 
 def snapshot_name(url: str) -> str:
@@ -91,15 +95,21 @@ def open_snapshot(
     Args:
         url: A path, `-` for standard input, or the URL of an object.
         identities: The keys to try if the snapshot is encrypted.
-        warn: Is told if there are identities, but the snapshot is not encrypted.
+        warn: Is told if there are identities, but the snapshot is not encrypted, and about any
+            wait for a bucket.
 
     Raises:
         Misconfigured: The file cannot be read, or the snapshot cannot be decrypted.
         StorageError: The object cannot be read.
     """
-    with _open_stored(url) as stored:
-        start, stream = _peek(stored, len(AGE_MAGIC))
-        if start == AGE_MAGIC:
+    with _open_stored(url, warn) as stored:
+        start, stream = _peek(stored, _PEEK_BYTES)
+        if _AGE_ARMOR in start:
+            raise Misconfigured(
+                f"{snapshot_name(url)} is in age's ASCII armor, which dkv does not support; pipe "
+                "it through `age --decrypt --identity FILE`, and pass - instead"
+            )
+        if start.startswith(AGE_MAGIC):
             with decrypting(stream, identities, snapshot_name(url)) as plaintext:
                 yield plaintext
         else:
@@ -113,11 +123,11 @@ def has_encrypted_snapshots(directory: Path) -> bool:
     return bool(glob("*/*-snapshot-*.dkv.age", root_dir=directory))
 
 
-def _open_stored(url: str) -> AbstractContextManager[IO[bytes]]:
+def _open_stored(url: str, on_wait: Callable[[str], None]) -> AbstractContextManager[IO[bytes]]:
     location = parse_url(url)
     if isinstance(location, Path):
         return open_input(location)
-    store, name = _locate_object(location)
+    store, name = _locate_object(location, on_wait)
     return store.open_read(name)
 
 
@@ -130,9 +140,11 @@ def _peek(stream: IO[bytes], size: int) -> tuple[bytes, IO[bytes]]:
     return start, reader_from(chain([start], iter(partial(stream.read, CHUNK_BYTES), b"")))
 
 
-def _locate_object(location: BucketUrl) -> tuple[ObjectStore, str]:
+def _locate_object(
+    location: BucketUrl, on_wait: Callable[[str], None] | None
+) -> tuple[ObjectStore, str]:
     prefix, _slash, name = location.path.rpartition("/")
-    return open_store(str(location._replace(path=prefix))), name
+    return open_store(str(location._replace(path=prefix)), on_wait), name
 
 
 def _has_data(store: ObjectStore, name: str) -> bool:

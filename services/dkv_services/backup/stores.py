@@ -1,5 +1,6 @@
 """Choose the implementation of `ObjectStore` for a URL."""
 
+from collections.abc import Callable
 from pathlib import Path
 
 from dkv._host.extras import require_backup_extra
@@ -7,8 +8,12 @@ from dkv_services.backup.directory_store import DirectoryStore
 from dkv_services.backup.object_store import ObjectStore, parse_url
 
 
-def open_store(url: str) -> ObjectStore:
+def open_store(url: str, on_wait: Callable[[str], None] | None = None) -> ObjectStore:
     """Return the store at a URL or path, without accessing it yet.
+
+    Args:
+        url: The location.
+        on_wait: If given, listings and downloads wait out a bucket's outage, and tell it so.
 
     Raises:
         Misconfigured: The URL or the cloud's environment variables are invalid, or the `backup`
@@ -20,7 +25,7 @@ def open_store(url: str) -> ObjectStore:
     require_backup_extra(f"access to {location.scheme}:// URLs", "obstore")
     from dkv_services.backup.bucket_store import BucketStore
 
-    return BucketStore(location)
+    return BucketStore(location, on_wait=on_wait)
 
 
 def open_destination(url: str, *, create: bool) -> ObjectStore:

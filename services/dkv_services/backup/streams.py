@@ -2,6 +2,7 @@
 
 import io
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from queue import SimpleQueue
@@ -66,6 +67,42 @@ def writer_to(
     with _ChunkWriter(send, chunk_bytes) as writer:
         yield cast(IO[bytes], writer)
         writer.finish()
+
+
+class Rewindable:
+    """Chunks that can be read a second time, unless the first reader has gone too far.
+
+    Args:
+        chunks: The source.
+        max_bytes: How much to keep for the second reader.
+    """
+
+    def __init__(self, chunks: Iterator[bytes], max_bytes: int) -> None:
+        self._chunks = chunks
+        self._kept: deque[bytes] = deque()
+        self._room_bytes = max_bytes
+
+    @property
+    def can_rewind(self) -> bool:
+        """Whether `read_again` may be called."""
+        return self._room_bytes >= 0
+
+    def read(self) -> Iterator[bytes]:
+        """Yield the chunks for the first reader."""
+        for chunk in self._chunks:
+            self._room_bytes -= len(chunk)
+            if self.can_rewind:
+                self._kept.append(chunk)
+            else:
+                self._kept.clear()
+            yield chunk
+
+    def read_again(self) -> Iterator[bytes]:
+        """Yield all chunks, including those that `read` has yielded."""
+        assert self.can_rewind
+        while self._kept:
+            yield self._kept.popleft()
+        yield from self._chunks
 
 
 class _Chunk(NamedTuple):

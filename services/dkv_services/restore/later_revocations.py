@@ -1,7 +1,7 @@
 """Keep revoked keys revoked when a restore goes back beyond an earlier restore.
 
-Only revocations are taken from later timelines. A repository does not record which cluster was
-restored from which, so their users and roles might grant access that this cluster never gave.
+Only revocations are taken from later timelines. A related cluster need not be a successor, so
+their users and roles might grant access that this cluster never gave.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,7 +25,7 @@ def add_later_revocations(
     Args:
         packed: The serialized access rules of `source`.
         repository: The repository.
-        timelines: All its timelines.
+        timelines: Its timelines, without those of unrelated clusters.
         source: The timeline that is being restored.
         warn: Is told about each timeline that adds revocations, or whose rules cannot be
             read. That is no error, because it may be why an earlier one is restored.
@@ -39,7 +39,7 @@ def add_later_revocations(
     access = unpack_access(packed)
     revoked = {revocation_id(row): row for row in access.revoked}
     for timeline in timelines:
-        if not _may_be_later(timeline, source):
+        if not timeline.may_follow(source):
             continue
         added = {
             revocation_id(row): row
@@ -55,12 +55,6 @@ def add_later_revocations(
             revoked |= added
     rows = tuple(revoked.values())
     return packed if rows == access.revoked else access.replace(revoked=rows).pack()
-
-
-def _may_be_later(timeline: Timeline, source: Timeline) -> bool:
-    if timeline.cluster == source.cluster:
-        return timeline.id != source.id  # The branches of a fork have no order.
-    return timeline.revision >= source.revision or timeline.ran_beside(source)
 
 
 def _read_newest_access(

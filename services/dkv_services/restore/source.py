@@ -18,6 +18,7 @@ from dkv._host.users import as_caller
 from dkv_actors.core.kv.access import Access
 from dkv_actors.core.kv.revision_gaps import RevisionGaps
 from dkv_actors.core.kv.version import Version
+from dkv_services.backup.ancestry import choose_timeline, find_unrelated
 from dkv_services.backup.chain import RestorePoint, read_versions, verify_chain
 from dkv_services.backup.download_cache import DownloadCache
 from dkv_services.backup.encryption import AgeIdentity
@@ -33,7 +34,6 @@ from dkv_services.backup.restore_point import (
     RestorePlan,
     RestoreTarget,
     read_point,
-    select_timeline,
 )
 from dkv_services.backup.snapshot_files import is_snapshot, open_snapshot, snapshot_name
 from dkv_services.backup.stores import open_store
@@ -117,7 +117,7 @@ def open_verified(
         FatalError: The volume cannot be written.
     """
     with _as_caller_of(source.url):
-        is_repository = not is_snapshot(source.url)
+        is_repository = not is_snapshot(source.url, reporter.warn)
     if source.keep_revision and is_repository:
         raise Misconfigured(
             "--keep-revision needs a single snapshot, because a continuous backup may lack the "
@@ -127,7 +127,7 @@ def open_verified(
         with _open_temporary_file(directory) as file:
             cache = DownloadCache(file, partial(reporter.progress, "Downloading"))
             with _as_caller_of(source.url):  # The second pass reads only the cache.
-                store = open_store(source.url)
+                store = open_store(source.url, reporter.warn)
                 repository = Repository(store, source.identities, cache, reporter.warn)
                 backup = _verify_point(repository, source, reporter)
             yield backup
@@ -153,7 +153,7 @@ def open_verified(
         backup = _verify_snapshot(stream, source.url, source.skip_hash_check)
         if check := source.timeline_check:
             with _as_caller_of(check.backup_url):
-                later_revision = check.run(backup.summary.header.revision, {})
+                later_revision = check.run(backup.summary.header.revision, {}, reporter.warn)
             backup = backup._replace(summary=backup.summary._replace(later_revision=later_revision))
         yield _mark_final(backup) if source.keep_revision else backup
 
@@ -207,14 +207,22 @@ def _verify_point(
     reporter.progress("Listing", 0, None)
     timelines = repository.timelines()
     if source.timeline_check and not source.timeline:
-        require_single_timeline(timelines)
-    timeline = select_timeline(timelines, source.timeline, source.target)
+        require_single_timeline(repository, timelines)
+    timeline = choose_timeline(repository, timelines, source.timeline, source.target)
+    later_revision = max(item.revision for item in timelines)
+    unrelated = {item.cluster for item in find_unrelated(repository, timelines, timeline)}
+    timelines = [item for item in timelines if item.cluster not in unrelated]
+    if unrelated:
+        reporter.warn(
+            "the repository also has backups of unrelated clusters, whose writes and revocations "
+            "are ignored; give each cluster its own URL"
+        )
     if check := source.timeline_check:
-        later_revision = check.run(timeline.revision, {source.url: timelines}, timeline)
-    else:
-        if source.target == RestoreTarget():
-            require_newest_timeline(timelines, timeline)
-        later_revision = max(item.revision for item in timelines)
+        listed = {source.url: timelines}
+        checked_revision = check.run(timeline.revision, listed, reporter.warn, timeline, unrelated)
+        later_revision = max(later_revision, checked_revision)
+    elif source.target == RestoreTarget():
+        require_newest_timeline(timelines, timeline)
     point = read_point(repository, timeline, source.target, verify, reporter.warn)
     header = point.summary.header
     access = add_later_revocations(header.access, repository, timelines, timeline, reporter.warn)

@@ -22,7 +22,7 @@ def record_repository(scratch: Path, directory: Path) -> dict[str, Any]:
     """
     identity = AgeIdentity.generate()
     identity.save(directory / "repository.identity")
-    command = ("backup", "run", str(scratch / "repository"), "--once")
+    command = ("backup", "run", str(scratch / "repository"), "--once", "--create")
     points = []
     with Cluster(scratch, size=1, secure=False) as cluster:
         cluster.start()

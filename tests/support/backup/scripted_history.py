@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from dkv._protocol.results import BackupLease
 from dkv_actors.core.kv.reads.backup import access_rules_tag
+from dkv_actors.core.kv.revision_gaps import Gap
 from dkv_actors.core.kv.version import Version, id_at
 from dkv_services.backup.catalog import BackupObject, Kind, tag_recipients
 from dkv_services.backup.encryption import encrypting
@@ -15,14 +16,21 @@ from dkv_services.backup.segments import SegmentHeader, pack_segment
 class ScriptedHistory:
     """Records writes, and uploads them on request. It starts with a base at revision 1.
 
+    Histories with the same `first_key` have their first write in common, so they count as related.
+
     Attributes:
         versions: All versions so far.
         latest: The last version of each key. Removing a tombstone simulates its compaction.
         revision: The current revision.
+        gaps: The revisions that restores have skipped.
     """
 
     def __init__(
-        self, store: ObjectStore, cluster: bytes = b"\xaa" * 16, recipients: tuple[str, ...] = ()
+        self,
+        store: ObjectStore,
+        cluster: bytes = b"\xaa" * 16,
+        recipients: tuple[str, ...] = (),
+        first_key: bytes = b"first",
     ) -> None:
         self._store = store
         self._cluster = cluster
@@ -31,7 +39,8 @@ class ScriptedHistory:
         self.versions: list[Version] = []
         self.latest: dict[bytes, Version] = {}
         self.revision = 0
-        self.write(b"first")
+        self.gaps: tuple[Gap, ...] = ()
+        self.write(first_key)
         self._shipped = self.revision
         self.first_access = self.upload_access(b"")
         self.first_base = self.upload_base()
@@ -98,6 +107,7 @@ class ScriptedHistory:
             timestamp_ms=item.created_ms,
             leases=leases,
             access=self._access,
+            gaps=self.gaps,
         )
         return self._upload(item, pack_backup(header, [self.versions]))
 

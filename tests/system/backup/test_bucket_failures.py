@@ -10,11 +10,13 @@ from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
 from dkv._errors import Misconfigured
-from dkv_services.backup.bucket_store import BucketStore
+from dkv_services.backup import bucket_store, outages
+from dkv_services.backup.bucket_store import PART_BYTES, BucketStore
 from dkv_services.backup.object_store import (
     BucketUrl,
     ObjectNotFoundError,
@@ -23,11 +25,15 @@ from dkv_services.backup.object_store import (
     StorageFullError,
     StorageUnreachableError,
 )
+from dkv_services.backup.repository import Repository
 from dkv_services.backup.stores import open_store
-from dkv_services.backup.streams import CHUNK_BYTES
+from dkv_services.backup.streams import CHUNK_BYTES, Rewindable
+from tests.support.backup.memory_store import MemoryStore
+from tests.support.backup.scripted_history import ScriptedHistory
 from tests.support.backup.store_contract import (
     LARGE_BYTES,
     fail_to_write,
+    list_names,
     read_object,
     write_object,
 )
@@ -115,7 +121,6 @@ def test_errors_are_short_and_have_no_secrets(
         (400, "ExpiredToken", "The provided token has expired", "renew"),
         (400, "AuthorizationHeaderMalformed", "the region 'a' is wrong", "AWS_REGION"),
         (403, "AccessDenied", "User is not authorized to perform: kms:Decrypt", "permissions"),
-        (400, "InvalidArgument", "Unsupported header x-amz-checksum-sha256", "when_required"),
         (409, "BlobImmutableDueToPolicy", "The blob is immutable", "keep backups for longer"),
     ],
 )
@@ -208,19 +213,20 @@ def test_silent_server_times_out(monkeypatch: pytest.MonkeyPatch, scheme: str) -
             write_object(store, "a")
 
 
+def send_object(request: BaseHTTPRequestHandler, data: bytes, limit: int | None = None) -> None:
+    """Send the requested range of an object, or only its first `limit` bytes."""
+    start = int(request.headers.get("Range", "0").removeprefix("bytes=").partition("-")[0])
+    request.send_response(206 if "Range" in request.headers else 200)
+    request.send_header("Content-Length", str(len(data) - start))
+    request.send_header("Content-Range", f"bytes {start}-{len(data) - 1}/{len(data)}")
+    request.send_header("ETag", '"1"')
+    request.end_headers()
+    request.wfile.write(data[start:][:limit])
+
+
 def test_download_survives_more_disconnections_than_retries(serve: Serve) -> None:
     data = Random(0).randbytes(8 * CHUNK_BYTES)
-
-    def send_one_chunk(request: BaseHTTPRequestHandler) -> None:
-        start = int(request.headers.get("Range", "0").removeprefix("bytes=").partition("-")[0])
-        request.send_response(206 if "Range" in request.headers else 200)
-        request.send_header("Content-Length", str(len(data) - start))
-        request.send_header("Content-Range", f"bytes {start}-{len(data) - 1}/{len(data)}")
-        request.send_header("ETag", '"1"')
-        request.end_headers()
-        request.wfile.write(data[start : start + CHUNK_BYTES])
-
-    serve(send_one_chunk)
+    serve(lambda request: send_object(request, data, CHUNK_BYTES))
     assert read_object(open_store("s3://bucket"), "a") == data
 
 
@@ -277,3 +283,202 @@ def test_large_upload_may_take_longer_than_the_timeout(serve: Serve) -> None:
     write_object(store, "a", bytes(LARGE_BYTES))
     with pytest.raises(StorageUnreachableError):
         write_object(store, "a", b"small")
+
+
+@pytest.fixture
+def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """Turn obstore's own retries off, and record the pauses of an outage instead of sleeping."""
+    pauses: list[float] = []
+    monkeypatch.setattr(bucket_store, "_RETRIES", 0)
+    clock = SimpleNamespace(monotonic=lambda: sum(pauses), sleep=pauses.append)
+    monkeypatch.setattr(outages, "time", clock)
+    return pauses
+
+
+def listing(*names: str) -> bytes:
+    fields = "<Size>1</Size><LastModified>2027-01-01T00:00:00Z</LastModified>"
+    entries = "".join(f"<Contents><Key>{name}</Key>{fields}</Contents>" for name in names)
+    return f"<ListBucketResult>{entries}</ListBucketResult>".encode()
+
+
+def stall(request: BaseHTTPRequestHandler) -> None:
+    request.rfile.read()  # This returns when the client gives up.
+
+
+@pytest.mark.parametrize("is_listing", [False, True])
+@pytest.mark.parametrize("failure", ["busy", "stall", "stall in the body", "reset in the body"])
+def test_reader_outlasts_two_minutes_of_failures_and_says_so(
+    serve: Serve, pauses: list[float], failure: str, is_listing: bool
+) -> None:
+    data = listing("a") if is_listing else Random(0).randbytes(2 * CHUNK_BYTES)
+    requests = []
+
+    def respond(request: BaseHTTPRequestHandler) -> None:
+        requests.append(request)
+        if sum(pauses) > 120:
+            send_object(request, data)
+        elif failure == "busy":
+            error_response(503, "SlowDown")(request)
+        else:
+            if "body" in failure:
+                send_object(request, data, len(data) // 2 if len(requests) == 1 else 0)
+            if "stall" in failure:
+                if pauses:
+                    pauses.append(120)  # Real stalls would make the test slow.
+                stall(request)
+
+    serve(respond)
+    notes: list[str] = []
+    store = BucketStore(BucketUrl("s3", "bucket", ""), timeout_s=0.2, on_wait=notes.append)
+    assert list_names(store) == ["a"] if is_listing else read_object(store, "a") == data
+    assert sum(pauses) > 120
+    assert notes[0].startswith("waiting up to 180 s for the bucket to recover: cannot ")
+    assert len(notes) <= 5
+
+
+def test_reader_gives_up_in_the_end(serve: Serve, pauses: list[float]) -> None:
+    serve(error_response(503, "SlowDown"))
+    with pytest.raises(StorageUnreachableError, match=r"gave up after 18\d s: .*SlowDown"):
+        read_object(open_store("s3://bucket", print), "a")
+
+
+def test_wrong_address_and_denial_are_not_waited_for(
+    serve: Serve, pauses: list[float], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    serve(error_response(403, "AccessDenied"))
+    with pytest.raises(StorageDeniedError):
+        list_names(open_store("s3://bucket", print))
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        use_endpoint(monkeypatch, not_listening.getsockname()[1])
+        with pytest.raises(StorageUnreachableError, match="refused"):
+            list_names(open_store("s3://bucket", print))
+    assert pauses == []
+
+
+def test_restarted_listing_repeats_no_object(serve: Serve, pauses: list[float]) -> None:
+    names = [f"{number:04}" for number in range(1_001)]
+    token = b"<NextContinuationToken>more</NextContinuationToken></List"
+
+    def respond(request: BaseHTTPRequestHandler) -> None:
+        if "more" not in request.path:
+            send_object(request, listing(*names[:-1]).replace(b"</List", token))
+        elif pauses:
+            send_object(request, listing(names[-1]))
+        else:
+            error_response(503, "SlowDown")(request)
+
+    serve(respond)
+    assert [entry.name for entry in open_store("s3://bucket", print).list()] == names
+
+
+def test_only_the_reading_thread_waits_for_a_prefetched_object(
+    serve: Serve, pauses: list[float]
+) -> None:
+    memory = MemoryStore()
+    segment = ScriptedHistory(memory).append_segment()
+    data = memory.objects[segment.name]
+    busy = error_response(503, "SlowDown")
+    serve(lambda request: send_object(request, data) if pauses else busy(request))
+    waiters = []
+    store = open_store("s3://bucket", lambda _note: waiters.append(threading.current_thread()))
+    repository = Repository(store)
+    for item in repository.prefetch([segment._replace(size=len(data))]):
+        assert [len(batch) for batch in repository.versions(item)] == [2]
+    assert waiters == [threading.current_thread()]
+
+
+@pytest.mark.usefixtures("pauses")
+@pytest.mark.parametrize(
+    "rejection",
+    [(501, "NotImplemented", ""), (400, "InvalidArgument", "Unsupported x-amz-checksum-sha256")],
+)
+def test_parts_are_sent_again_without_a_rejected_checksum(
+    serve: Serve, rejection: tuple[int, str, str]
+) -> None:
+    parts: dict[str, bytes] = {}
+    with_checksum = []
+
+    def respond(request: BaseHTTPRequestHandler) -> None:
+        has_checksum = "x-amz-checksum-sha256" in request.headers
+        if has_checksum:
+            with_checksum.append(request.path.partition("?")[0])
+        if "partNumber" in request.path:
+            parts[request.path] = request.rfile.read(int(request.headers["Content-Length"]))
+            del request.headers["Content-Length"]
+            if has_checksum:
+                error_response(*rejection)(request)
+                return
+        accept_upload(request)
+
+    serve(respond)
+    store = open_store("s3://bucket")
+    data = Random(0).randbytes(5 * PART_BYTES + 1)
+    write_object(store, "a", data)
+    assert b"".join(parts[path] for path in sorted(parts)) == data
+    write_object(store, "large", bytes(LARGE_BYTES))
+    write_object(store, "small")
+    assert set(with_checksum) == {"/bucket/a", "/bucket/small"}
+
+
+def test_only_the_start_of_an_upload_is_kept() -> None:
+    rewindable = Rewindable(iter([b"a", b"b"]), max_bytes=1)
+    assert [rewindable.can_rewind for _chunk in rewindable.read()] == [True, False]
+
+
+@pytest.mark.usefixtures("pauses")
+@pytest.mark.parametrize("status", [400, 404, 405, 501])
+def test_objects_are_deleted_singly_if_the_server_has_no_bulk_delete(
+    serve: Serve, status: int
+) -> None:
+    requests = []
+
+    def respond(request: BaseHTTPRequestHandler) -> None:
+        requests.append(f"{request.command} {request.path}")
+        request.rfile.read(int(request.headers.get("Content-Length", 0)))
+        error_response(status if request.command == "POST" else 200, "")(request)
+
+    serve(respond)
+    store = open_store("s3://bucket")
+    store.delete(["a"])
+    store.delete(["b"])
+    assert requests == ["POST /bucket?delete", "DELETE /bucket/a", "DELETE /bucket/b"]
+
+
+@pytest.mark.parametrize(
+    ("name", "shown"),
+    [("dkv//a.pub", "dkv//a.pub"), ("dkv/../a", "dkv/../a"), ("dkv/&#9;a", "dkv/\\ta")],
+)
+def test_object_that_breaks_the_listing_is_named(serve: Serve, name: str, shown: str) -> None:
+    serve(lambda request: send_object(request, listing("dkv/a", name)))
+    with pytest.raises(StorageError, match="rename or delete it") as caught:
+        list_names(open_store("s3://bucket/dkv"))
+    assert f'"{shown}"' in str(caught.value)
+
+
+def test_expired_sas_token_is_explained(serve: Serve) -> None:
+    detail = "Signature not valid in the specified time frame: Expiry [Mon, 04 Jan 2027]"
+    body = (
+        f"Failed.</Message><AuthenticationErrorDetail>{detail}</AuthenticationErrorDetail><Message>"
+    )
+    serve(error_response(403, "AuthenticationFailed", body))
+    with pytest.raises(StorageDeniedError, match=r"04 Jan 2027\]; renew the SAS token"):
+        read_object(open_store("az://bucket"), "a")
+
+
+@pytest.mark.usefixtures("serve")
+def test_unusable_credentials_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("AZURE_STORAGE_ACCOUNT_NAME")
+    with pytest.raises(Misconfigured, match="set AZURE_STORAGE_ACCOUNT_NAME"):
+        open_store("az://bucket")
+    monkeypatch.setenv("GOOGLE_SERVICE_ACCOUNT_KEY", '{"type": "external_account"}')
+    with pytest.raises(Misconfigured, match=r"federated .* not supported"):
+        open_store("gs://bucket")
+
+
+@pytest.mark.usefixtures("serve")
+def test_ca_bundle_must_be_utf_8(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    (tmp_path / "ca").write_text("-----BEGIN CERTIFICATE-----\n", encoding="utf-16")
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "ca"))
+    with pytest.raises(Misconfigured, match="the file in AWS_CA_BUNDLE is not UTF-8"):
+        open_store("s3://bucket")

@@ -30,7 +30,7 @@ def pack_old(first_line: bytes) -> bytes:
 
 def add_old_timeline(directory: Path, writes: int = 2) -> None:
     ScriptedHistory(DirectoryStore(directory), bytes.fromhex(OLD)).append_segment(writes)
-    for path in (directory / OLD).iterdir():
+    for path in (directory / OLD).glob("*.dkv"):
         item = parse_name(f"{OLD}/{path.name}")
         assert item
         is_base = item.kind is Kind.SNAPSHOT

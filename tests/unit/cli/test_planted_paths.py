@@ -166,6 +166,8 @@ def test_backup_directory() -> None:
         pytest.fail("opening must fail")
     with pytest.raises(StorageDeniedError, match=REFUSAL):
         store.delete(["a"])
+    with pytest.raises(StorageDeniedError, match=REFUSAL):
+        DirectoryStore(Path("tmp/link/new")).begin_writing(create=True)
 
 
 @pytest.mark.parametrize("path", ["tmp/link", "tmp/n1", "tmp"])

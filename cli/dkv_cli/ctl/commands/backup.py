@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 
 from dkv._host.output_files import is_stdout
-from dkv_cli.backup_options import timeline_option, url_argument
+from dkv_cli.backup_options import open_store, timeline_option, url_argument
 from dkv_cli.ctl.commands.backup_inspect import export, list_timelines, log, verify
 from dkv_cli.ctl.commands.backup_run import run
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
@@ -16,7 +16,6 @@ from dkv_services.backup import forks
 from dkv_services.backup.encryption import AgeIdentity
 from dkv_services.backup.repository import Repository
 from dkv_services.backup.restore_point import RestoreTarget, select_timeline
-from dkv_services.backup.stores import open_store
 from dkv_services.formatting.text import format_count
 
 

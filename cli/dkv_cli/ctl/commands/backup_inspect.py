@@ -15,6 +15,7 @@ from dkv_cli.backup_options import (
     URL,
     check_target,
     identity_option,
+    open_store,
     target_options,
     timeline_option,
     url_argument,
@@ -32,6 +33,7 @@ from dkv_cli.output import format_json, print_note, print_warning, write_raw
 from dkv_cli.parameter_types import BYTES, FILE
 from dkv_cli.progress import ProgressBar
 from dkv_services.admin.import_export.backup_exporter import read_prefix
+from dkv_services.backup.ancestry import choose_timeline
 from dkv_services.backup.audit_trail import AuditTrail, ChangeFilter, EventKind
 from dkv_services.backup.catalog import Timeline
 from dkv_services.backup.coverage import Span, SpanStatus
@@ -40,9 +42,12 @@ from dkv_services.backup.file_format import ObsoleteBackupError
 from dkv_services.backup.forks import FORK_ADVICE, FORK_PROBLEM, describe_branches
 from dkv_services.backup.repository import Repository
 from dkv_services.backup.restore_point import RestoreTarget, select_timeline
-from dkv_services.backup.stores import open_store
 from dkv_services.backup.verification import verify_timeline
 from dkv_services.formatting.text import format_count
+
+
+def _open_repository(url: str, identities: Sequence[AgeIdentity] = ()) -> Repository:
+    return Repository(open_store(url), identities, warn=print_warning)
 
 
 def _select_timelines(repository: Repository, abbreviation: str | None) -> list[Timeline]:
@@ -66,7 +71,7 @@ def list_timelines(global_options: GlobalOptions, url: str, timeline: str | None
     private key and cannot detect corruption; use `dkvctl backup verify` for that. Of several
     timelines, the most recently written one comes last.
     """
-    timelines = _select_timelines(Repository(open_store(url)), timeline)
+    timelines = _select_timelines(_open_repository(url), timeline)
     print_timelines(global_options.output_format, list(map(timeline_to_json, timelines)))
 
 
@@ -83,7 +88,7 @@ def verify(
     Reports every missing or corrupt object, and what can still be restored. Exits with code 8 if
     the backup is damaged or has forked. A gap that compaction caused is shown, but is not damage.
     """
-    repository = Repository(open_store(url), identities, warn=print_warning)
+    repository = _open_repository(url, identities)
     records: list[dict[str, Any]] = []
     timelines = _select_timelines(repository, timeline)
     for selected in timelines:
@@ -154,8 +159,10 @@ def log(
     wanted = ChangeFilter(**filters)
     if wanted.since_ms and wanted.until_ms and wanted.since_ms > wanted.until_ms:
         raise click.UsageError("--since is later than --until; swap the two times")
-    repository = Repository(open_store(url), identities, warn=print_warning)
-    selected = select_timeline(_select_timelines(repository, timeline), None, RestoreTarget())
+    repository = _open_repository(url, identities)
+    selected = choose_timeline(
+        repository, _select_timelines(repository, timeline), None, RestoreTarget()
+    )
     is_damaged = False
     is_empty = True
     # Unless the lines go to a file, they may reach the terminal, where the bar would garble them.
@@ -223,8 +230,8 @@ def export(
     """
     check_target(to_time, to_revision)
     target = RestoreTarget(to_time, to_revision)
-    repository = Repository(open_store(url), identities, warn=print_warning)
-    selected = select_timeline(_select_timelines(repository, timeline), None, target)
+    repository = _open_repository(url, identities)
+    selected = choose_timeline(repository, _select_timelines(repository, timeline), None, target)
     with open_output(file, replace=force, exists_hint="use --force to overwrite it") as stream:
         with ProgressBar() as bar:
             on_progress = partial(bar.show, "reading")

@@ -134,7 +134,7 @@ def inspect(global_options: GlobalOptions, file: str, identities: tuple[AgeIdent
 
     Exits with code 2 if FILE is corrupt, truncated, in a newer format, or not a backup.
     """
-    if not is_snapshot(file):
+    if not is_snapshot(file, print_warning):
         raise Misconfigured(
             f"no snapshot found at {file}; check the name, or use `dkvctl backup verify` for a "
             "continuous backup"

@@ -145,3 +145,34 @@ def test_abandoned_input_does_not_look_complete() -> None:
 def test_identity_file_is_private(tmp_path: Path) -> None:
     KEY.save(tmp_path / "key")
     assert (tmp_path / "key").stat().st_mode & 0o077 == 0
+
+
+def test_key_file_may_have_a_byte_order_mark_and_windows_line_ends(tmp_path: Path) -> None:
+    (tmp_path / "key").write_bytes(f"# mine\r\n{KEY.secret}\r\n".encode("utf-8-sig"))
+    assert read_identities(tmp_path / "key") == (KEY,)
+
+
+@pytest.mark.parametrize(
+    ("template", "encoding", "message"),
+    [
+        ("# public key: {key.recipient} {key.secret}", "utf-8", "lost its line breaks"),
+        ("# public key: {key.recipient}\\n{key.secret}", "utf-8", "lost its line breaks"),
+        ("# public key: {key.recipient}\n", "utf-8", "a new one cannot decrypt"),
+        ("{key.secret}\n", "utf-16", "not UTF-8"),
+        ("{key.secret:.50}\n", "utf-8", "not an age identity"),
+        ("AGE-SECRET-KEY-PQ-1QQQQ\n", "utf-8", "post-quantum keys are not supported"),
+    ],
+)
+def test_unusable_identity_is_explained_without_advising_a_new_one(
+    tmp_path: Path, template: str, encoding: str, message: str
+) -> None:
+    (tmp_path / "key").write_bytes(template.format(key=KEY).encode(encoding))
+    with pytest.raises(Misconfigured, match=message) as caught:
+        read_identities(tmp_path / "key")
+    assert "keygen" not in str(caught.value)
+    assert KEY.secret[20:40] not in str(caught.value)
+
+
+def test_post_quantum_recipient_is_recognised() -> None:
+    with pytest.raises(Misconfigured, match="post-quantum keys are not supported"):
+        parse_recipient("age1pq1qqqq")

@@ -267,7 +267,7 @@ def test_operator_resolves_a_fork_of_an_idle_cluster(
     unwanted, wanted = (timeline.id for timeline in find_timelines(store.list()))
     assert f"is backed up to branch {wanted}" in caplog.text
     with pytest.raises(BackupError, match=wanted):
-        require_single_timeline(find_timelines(store.list()))
+        require_single_timeline(Repository(store), find_timelines(store.list()))
     for result in (run("verify"), run("export", "", "--to-revision=3"), run("delete-branch", "-y")):
         assert result.exit_code
         assert wanted in result.stderr

@@ -68,7 +68,7 @@ def test_only_buckets_need_the_extra(tmp_path: Path, monkeypatch: pytest.MonkeyP
 @pytest.mark.posix("checks file modes")
 def test_files_and_directories_are_private(tmp_path: Path) -> None:
     write_object(open_store(str(tmp_path / "root")), "timeline/object")
-    modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in tmp_path.rglob("*")}
+    modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in tmp_path.rglob("[!.]*")}
     assert modes == {"root": 0o700, "timeline": 0o700, "object": 0o600}
 
 
@@ -76,7 +76,7 @@ def test_second_writer_deletes_only_abandoned_files(tmp_path: Path) -> None:
     with open_store(str(tmp_path)).open_write("a/running"):
         (tmp_path / "a/killed.01234567.partial").touch()
         write_object(open_store(str(tmp_path)), "a/new")
-    assert sorted(os.listdir(tmp_path / "a")) == ["new", "running"]
+    assert sorted(os.listdir(tmp_path / "a")) == [".gitignore", "new", "running"]
 
 
 @pytest.mark.parametrize(

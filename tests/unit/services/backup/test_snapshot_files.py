@@ -16,7 +16,7 @@ from tests.support.backup.store_contract import write_object
 @pytest.fixture
 def store(monkeypatch: pytest.MonkeyPatch) -> MemoryStore:
     store = MemoryStore()
-    monkeypatch.setattr("dkv_services.backup.snapshot_files.open_store", lambda _url: store)
+    monkeypatch.setattr("dkv_services.backup.snapshot_files.open_store", lambda *_args: store)
     return store
 
 
@@ -54,3 +54,13 @@ def test_continuous_backup_takes_precedence_over_an_object(store: MemoryStore) -
     write_object(store, "x", b"old")
     ScriptedHistory(store)
     assert not is_snapshot("s3://b/x")
+
+
+@pytest.mark.parametrize("start", [b"", b"\xef\xbb\xbf", b"\r\n"])
+def test_armored_snapshot_is_not_called_unencrypted(tmp_path: Path, start: bytes) -> None:
+    (tmp_path / "x").write_bytes(start + b"-----BEGIN AGE ENCRYPTED FILE-----\nYWdl\n")
+    with (
+        pytest.raises(Misconfigured, match=r"ASCII armor, .* `age --decrypt"),
+        open_snapshot(str(tmp_path / "x"), (), warn=pytest.fail),
+    ):
+        pass

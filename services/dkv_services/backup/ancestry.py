@@ -1,0 +1,144 @@
+"""Tell a cluster's predecessors and successors from unrelated clusters that share its URL.
+
+A repository does not record which cluster was restored from which. But a restore keeps the key
+versions with their revisions and times, and leaves a gap in the revisions that all later restores
+inherit. Two clusters that have a version or a gap in common are therefore related.
+"""
+
+import heapq
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing
+from enum import Enum, auto
+from itertools import chain, islice, pairwise
+from operator import attrgetter
+
+from dkv_actors.core.kv.revision_gaps import FIXED_JUMP, Gap
+from dkv_actors.core.kv.version import Version
+from dkv_services.backup.catalog import Chain, Timeline
+from dkv_services.backup.chain import read_versions
+from dkv_services.backup.file_format import BackupError, ObsoleteBackupError
+from dkv_services.backup.object_store import StorageError, StorageUnreachableError
+from dkv_services.backup.repository import IdentityError, ObjectError, Repository
+from dkv_services.backup.restore_point import (
+    RestorePlan,
+    RestoreTarget,
+    describe_timelines,
+    select_timeline,
+)
+
+
+class Relation(Enum):
+    """Whether two timelines have a part of their history in common."""
+
+    RELATED = auto()
+    UNRELATED = auto()
+    UNKNOWN = auto()
+
+
+def choose_timeline(
+    repository: Repository,
+    timelines: Sequence[Timeline],
+    abbreviation: str | None,
+    target: RestoreTarget,
+) -> Timeline:
+    """Like `select_timeline`, but let the target choose only among related timelines.
+
+    An unrelated cluster may be meant whatever its timeline covers, because it may have been idle.
+    """
+    selected = select_timeline(timelines, abbreviation, target)
+    if not abbreviation and any(
+        find_relation(repository, selected, item) is not Relation.RELATED for item in timelines
+    ):
+        raise BackupError(
+            "the repository has clusters that may be unrelated; choose one with --timeline:"
+            + describe_timelines(timelines)
+        )
+    return selected
+
+
+def find_unrelated(
+    repository: Repository, timelines: Sequence[Timeline], source: Timeline
+) -> list[Timeline]:
+    """Return the timelines that look as if they followed `source`, but are another cluster's."""
+    return [
+        item
+        for item in timelines
+        if item.may_follow(source) and find_relation(repository, source, item) is Relation.UNRELATED
+    ]
+
+
+def find_relation(repository: Repository, first: Timeline, second: Timeline) -> Relation:
+    """Compare the newest states of two timelines. Usually, only their first versions are read."""
+    if first.cluster == second.cluster:
+        return Relation.RELATED
+    first_chain = _newest_chain(first)
+    second_chain = _newest_chain(second)
+    if first_chain is None or second_chain is None:
+        return Relation.UNKNOWN
+    try:
+        return _compare(repository.streaming(), first_chain, second_chain)
+    except IdentityError:
+        # It may be another cluster's key, or one that was rotated since a restore.
+        return Relation.UNKNOWN if _has_jumped(first, second) else Relation.UNRELATED
+    except ObsoleteBackupError:
+        return Relation.RELATED  # An upgrade from such a version leaves its timeline behind.
+    except StorageUnreachableError:
+        raise
+    except (ObjectError, StorageError):  # A bucket may have archived a base.
+        return Relation.UNKNOWN
+
+
+def _newest_chain(timeline: Timeline) -> Chain | None:
+    return timeline.chain_to(timeline.ranges[-1].last_revision) if timeline.ranges else None
+
+
+def _has_jumped(first: Timeline | Chain, second: Timeline | Chain) -> bool:
+    """Return whether the revisions of either are as high as only a restore makes them."""
+    return max(first.revision, second.revision) >= FIXED_JUMP
+
+
+def _compare(repository: Repository, first: Chain, second: Chain) -> Relation:
+    first_gaps = _read_gaps(repository, first)
+    second_gaps = _read_gaps(repository, second)
+    if first_gaps & second_gaps:
+        return Relation.RELATED
+    last_revision = min(first.revision, second.revision)
+    with (
+        closing(_read_until(repository, first, last_revision)) as ours,
+        closing(_read_until(repository, second, last_revision)) as theirs,
+    ):
+        oldest = [*islice(ours, 1), *islice(theirs, 1)]
+        if len(oldest) == 2 and _overlap(chain(oldest[:1], ours), chain(oldest[1:], theirs)):
+            return Relation.RELATED
+    gaps = first_gaps | second_gaps
+    if not gaps and not _has_jumped(first, second):
+        return Relation.UNRELATED
+    # After a restore, compaction may have removed all that one of them had from before it.
+    older = [item for item in oldest if all(item.revision < gap.first for gap in gaps)]
+    return Relation.UNRELATED if len(older) == 2 else Relation.UNKNOWN
+
+
+def _overlap(first: Iterator[Version], second: Iterator[Version]) -> bool:
+    """Return whether two ordered sequences agree on the first id that both have."""
+    for ours, theirs in pairwise(heapq.merge(first, second, key=attrgetter("id"))):
+        if ours.id == theirs.id:
+            return (ours.key, ours.timestamp_ms) == (theirs.key, theirs.timestamp_ms)
+    return False
+
+
+def _read_gaps(repository: Repository, objects: Chain) -> set[Gap]:
+    with repository.open_base(objects.base) as base:
+        return set(base.header.gaps)
+
+
+def _read_until(
+    repository: Repository, objects: Chain, revision: int
+) -> Generator[Version, None, None]:
+    segments = tuple(item for item in objects.segments if item.after < revision)
+    for batch in read_versions(
+        repository, RestorePlan(objects.base, segments, objects.base, revision)
+    ):
+        for version in batch:
+            if version.revision > revision:
+                return
+            yield version
