@@ -179,7 +179,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self.apply_entry(entry)
         if (error := self._send_errors.get(entry.name)) is None:
             return
-        if isinstance(error.__context__, MessageNacked):  # It has no message for Celery to quote.
+        if _is_rejection(error):  # Celery's error gives no reason for this.
             raise MessageNacked(
                 f"the broker has rejected the task of {entry.name!r}; see whether its queue is full"
             ) from error
@@ -320,6 +320,13 @@ def _enable_publisher_confirms(app: Any) -> None:
     options["confirm_publish"] = True
     # Celery keeps the pools that it has used, with their options, and cannot be asked to drop them.
     app._pool = app.amqp._producer_pool = None
+
+
+def _is_rejection(error: BaseException | None) -> bool:
+    """Return whether the broker has rejected a task. Both Kombu and Celery wrap that error."""
+    while error is not None and not isinstance(error, MessageNacked):
+        error = error.__context__
+    return error is not None
 
 
 def _unshare_headers(entry: Any) -> None:

@@ -162,10 +162,13 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         try:
             await super().close()
         except asyncio.CancelledError:
-            self._is_stopping = True
-            if self._call:
-                self._cancel_function(self._call)
+            self._stop_run()
             raise
+
+    def _stop_run(self) -> None:
+        self._is_stopping = True
+        if self._call:
+            self._cancel_function(self._call)
 
     def _start_task(self) -> None:
         identity = (id(self._kv), self._prefix)

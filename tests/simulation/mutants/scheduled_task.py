@@ -184,7 +184,7 @@ SCHEDULED_TASK = (
         "cancelled_close_leaves_the_run",
         "Nothing can stop the run of a closing task.",
         scenarios.cancelled_close_stops_the_run,
-        (Edit(AsyncScheduledTask, "close", "self._cancel_function(self._call)", "pass"),),
+        (Edit(AsyncScheduledTask, "_stop_run", "self._cancel_function(self._call)", "pass"),),
     ),
     Mutant(
         "run_outlasts_its_lease",

@@ -203,8 +203,15 @@ def test_rejection_by_the_broker_is_named(
     start_beat: StartBeat, kv: Client, memory: MemoryCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     from amqp.exceptions import MessageNacked
+    from kombu.exceptions import OperationalError
 
-    start_beat({"orders": DAY}, beat_dkv_max_attempts=1).send_task.side_effect = MessageNacked
+    def reject(*_args: Any, **_options: Any) -> None:
+        try:
+            raise MessageNacked
+        except MessageNacked as error:
+            raise OperationalError from error
+
+    start_beat({"orders": DAY}, beat_dkv_max_attempts=1).send_task.side_effect = reject
     memory.advance(DAY)
     assert wait_for_record(kv, "shop/orders", "failed")["last_run"]["error"] == "MessageNacked"
     assert "the broker has rejected the task of 'orders'" in caplog.text
