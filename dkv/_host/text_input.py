@@ -6,6 +6,10 @@ from typing import IO
 from dkv._host.files import FileError
 
 
+class NotTextError(FileError):
+    """The input is not UTF-8 text."""
+
+
 def read_text(stream: IO[bytes], name: str, max_bytes: int) -> str:
     """Read a stream to its end, as text.
 
@@ -46,7 +50,7 @@ def decode_text(data: bytes, name: str, *, first_line: int = 1) -> str:
     """Decode the contents of a text file, or its lines from `first_line` on.
 
     Raises:
-        FileError: The data is not UTF-8 text. The message does not quote it, as it may be secret.
+        NotTextError: The data is not UTF-8. The message does not quote it, as it may be secret.
     """
     try:
         text = data.decode("utf-8-sig")
@@ -58,7 +62,7 @@ def decode_text(data: bytes, name: str, *, first_line: int = 1) -> str:
             return text
         valid_part = data.partition(b"\0")[0]
     line = first_line + valid_part.count(b"\n")
-    raise FileError(
+    raise NotTextError(
         f"{name} is not UTF-8 text (line {line}); convert it to UTF-8 if it is in another "
         "encoding, such as Latin-1 or the UTF-16 of Windows PowerShell's `>`"
     )

@@ -1,5 +1,6 @@
 """Text as editors and shells save it: with a byte order mark, in UTF-16, or far too large."""
 
+import re
 import shlex
 from io import BytesIO
 from pathlib import Path
@@ -47,7 +48,7 @@ def test_other_encodings_are_named_as_the_cause(tmp_path: Path, encoding: str) -
         load_trust(trust)
     with pytest.raises(CertificateError, match="is not UTF-8 text"):
         load_bundle(BundleText(data))
-    assert "is not UTF-8 text" in run("txn", stdin=data)
+    assert re.search("is not UTF-8 text.*as escapes", run("txn", stdin=data))
     assert "is not UTF-8 text" in run("check", "history", str(trust))
 
 

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import click
 
 from dkv._host.text import printable
-from dkv._host.text_input import read_lines
+from dkv._host.text_input import NotTextError, read_lines
 from dkv._limits import MAX_TXN_PARTS, MAX_VALUE_BYTES
 from dkv.client import Deleted, Outcome, Rejected
 from dkv_cli.ctl.commands.list_keys import format_token
@@ -62,7 +62,8 @@ def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Line
 
     Exits with code 0 if the --then branch ran, and 4 if the --else branch ran. Without options,
     reads three sections from standard input, as etcdctl does: comparisons, success operations and
-    failure operations. A blank line terminates each section. That input must be UTF-8.
+    failure operations. A blank line terminates each section. That input must be UTF-8; write
+    other bytes as escapes.
 
     \b
     Comparisons, with =, !=, < or >:
@@ -87,7 +88,12 @@ def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Line
       dkvctl txn --if 'absent(lead)' --then 'put lead n1' --else 'get lead'
     """
     if not (when or then or otherwise):
-        when, then, otherwise = _read_paragraphs()
+        try:
+            when, then, otherwise = _read_paragraphs()
+        except NotTextError as error:
+            raise click.UsageError(
+                rf'{error}. Write other bytes as escapes, such as "\xff"'
+            ) from None
     compares = _parse_lines(parse_compare, when)
     then_ops = _parse_lines(parse_operation, then)
     else_ops = _parse_lines(parse_operation, otherwise)
