@@ -14,7 +14,8 @@ import click
 
 from dkv._limits import MAX_LIST_LIMIT
 from dkv._protocol.txn import RELATIONS, TARGETS
-from dkv.client import Compare, Do, If
+from dkv.client import Compare, Do, If, RawPrefix
+from dkv_cli.ctl.raw_prefix import refuse_bare_name
 from dkv_cli.parameter_types import INTEGER, LEASE
 from dkv_services.formatting.text import escape
 
@@ -46,8 +47,8 @@ _USAGES = {
     "list": "PREFIX",
     "delete": "KEY [--prefix]",
     "add": "KEY [NUMBER]",
-    "copy": "PREFIX TO",
-    "move": "PREFIX TO",
+    "copy": "PREFIX TO [--raw-prefix]",
+    "move": "PREFIX TO [--raw-prefix]",
     "revoke": "ID",
 }
 
@@ -136,7 +137,9 @@ def _build_operation(name: str, tokens: list[bytes], options: dict[str, int]) ->
         case "add", [key] | [key, _]:
             operation = Do.add(key, *map(_parse_integer, tokens[1:]))
         case "copy" | "move", [prefix, to]:
-            operation = Do.copy(prefix, to, move=name == "move")
+            for argument in tokens:
+                refuse_bare_name(argument, "--raw-prefix" in options)
+            operation = Do.copy(RawPrefix(prefix), RawPrefix(to), move=name == "move")
         case "revoke", [lease]:
             operation = Do.lease_revoke(_parse_lease_id(lease))
     return operation

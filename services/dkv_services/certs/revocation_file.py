@@ -54,7 +54,7 @@ def read_revocation_file(path: Path) -> list[RevocationRecord]:
         CertificateError: The file is unreadable, or a line is malformed. Skipping the line could
             reinstate a stolen key.
     """
-    text = read_file(path, max_bytes=_MAX_FILE_BYTES).decode(errors="replace")
+    text = read_file(path, max_bytes=_MAX_FILE_BYTES).decode()
     records = []
     for line_number, line in enumerate(text.splitlines(), 1):
         if match := _LINE.fullmatch(line):

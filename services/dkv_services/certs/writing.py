@@ -101,6 +101,3 @@ def _write(path: Path, data: bytes, mode: int, *, replace: bool) -> None:
             stream.write(data)
     except FileError as error:
         raise CertificateError(str(error)) from error
-
-
-add_gitignore = ignore_directory

@@ -14,6 +14,7 @@ from pathlib import Path
 from dkv._errors import DkvError, ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
 from dkv._host.files import exists
+from dkv._host.git import ignore_directory
 from dkv._host.output_files import check_output
 from dkv._host.parent_death import ParentWatchdog
 from dkv._host.tcp_port import listen
@@ -30,7 +31,7 @@ from dkv_actors.runtime.storage.restore_marker import has_data
 from dkv_actors.runtime.storage.watermark import has_older_format
 from dkv_services.admin.bundles import write_bundle
 from dkv_services.certs.provisioning import provision_cluster
-from dkv_services.certs.writing import add_gitignore, create_ignored_directory
+from dkv_services.certs.writing import create_ignored_directory
 from dkv_services.local.backup_agent import AGENT_NAME, LocalAgent
 from dkv_services.local.console import Console, format_dkvctl, format_path, format_waiting
 from dkv_services.local.context import LocalContext
@@ -58,7 +59,7 @@ def _create_directory(directory: Path) -> None:
     create_ignored_directory(directory)
     # A directory of this name holds nothing of the user's, even if dkv has not created it as such.
     if directory.name == ".dkv":
-        add_gitignore(directory)
+        ignore_directory(directory)
 
 
 def _lock_directory(directory: Path) -> None:

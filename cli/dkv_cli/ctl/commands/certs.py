@@ -26,7 +26,7 @@ from dkv.client._config.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.entry_point import CommandGroup, LazyCommand
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER
-from dkv_cli.prompts import prompt_passphrase
+from dkv_cli.prompts import prompt_passphrase, prompt_secret
 from dkv_services.admin.bundles import write_bundle
 from dkv_services.admin.certificate_check import KeyStatus, find_trust_file, verify_file
 from dkv_services.certs.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS
@@ -507,25 +507,13 @@ def open_ca(path: Path, *, create: bool = False, names: Sequence[str] = ()) -> C
 
 
 def _prompt_new_passphrase(lock: bool) -> str | None:
-    if not lock:
-        return None
-    passphrase: str = click.prompt(
-        "New passphrase", hide_input=True, confirmation_prompt=True, err=True
-    )
-    return passphrase
+    return prompt_secret("New passphrase", repeat=True) if lock else None
 
 
 def prompt_replacement_passphrase(key_file: Path) -> str | None:
     """Ask for the passphrase of a key that replaces `key_file`. None means no encryption."""
-    passphrase: str = click.prompt(
-        f"New passphrase for {key_file} (leave empty for no encryption)",
-        default="",
-        show_default=False,
-        hide_input=True,
-        confirmation_prompt=True,
-        err=True,
-    )
-    return passphrase or None
+    prompt = f"New passphrase for {key_file} (leave empty for no encryption)"
+    return prompt_secret(prompt, repeat=True, allow_empty=True) or None
 
 
 def _print_authority(directory: CertificateDirectory, action: str) -> None:

@@ -6,7 +6,9 @@ import click
 
 from dkv._errors import DkvError
 from dkv._host.clock import now_ms
-from dkv._host.files import exists, open_input
+from dkv._host.files import exists, input_name, open_input
+from dkv._host.text_input import read_text
+from dkv._limits import MIB
 from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv_cli.ctl.commands.certs import dir_option, open_ca, prompt_replacement_passphrase
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
@@ -117,7 +119,7 @@ def rotate(
 
 def _read_status(path: Path) -> CertificateStatus:
     with open_input(path) as stream:
-        return parse_status(stream.read())
+        return parse_status(read_text(stream, input_name(path), 64 * MIB).encode())
 
 
 def _fetch_status(global_options: GlobalOptions, *, force: bool) -> CertificateStatus | None:

@@ -81,7 +81,8 @@ def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Line
     is false, even !=.
 
     Quote arguments that contain spaces. Double quotes support the escapes \\n and \\xNN.
-    --sequential appends the revision to KEY.
+    --sequential appends the revision to KEY. copy and move overwrite existing keys, and need
+    --raw-prefix for a prefix that ends in a letter or digit.
 
     \b
     Example:

@@ -59,6 +59,12 @@ def test_move_asks_before_it_overwrites(kv: Client, ctl: Callable[..., str], nam
     assert contents(kv) == {"db": "1", "db2": "3", "new/host": "2"}
 
 
+def test_bare_name_in_a_transaction(kv: Client, ctl: Callable[..., str]) -> None:
+    assert "add --raw-prefix" in ctl("txn --then 'move db x'", Exit.USAGE)
+    ctl("txn --then 'move db x --raw-prefix'")
+    assert list(contents(kv)) == ["new/host", "x", "x/host", "x2"]
+
+
 def test_move_to_a_free_name_does_not_ask(kv: Client, ctl: Callable[..., str]) -> None:
     ctl("move --single-key db new/db")
     assert contents(kv) == {"db/host": "2", "db2": "3", "new/db": "1", "new/host": "4"}
