@@ -59,7 +59,7 @@ from dkv_services.etcd.proto.reflection import estimate_message_bytes
 from dkv_services.etcd.scheduler import TASK_OWNER
 from dkv_services.etcd.transport.connection import CallMemory, EtcdConnection, EtcdConnections
 from dkv_services.etcd.transport.response_body import ResponseBody
-from dkv_services.etcd.transport.watch_order import WatchBacklog
+from dkv_services.etcd.watch_order import WatchBacklog
 
 T = TypeVar("T")
 

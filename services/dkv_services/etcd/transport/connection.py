@@ -28,7 +28,7 @@ from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.memory import MemoryAccount, MemoryPool
 from dkv_services.etcd.scheduler import SLICE_S, TASK_OWNER, RunQueue
 from dkv_services.etcd.transport.tls import TlsSession, describe_handshake_error, issuer_name
-from dkv_services.etcd.transport.watch_order import WatchBacklog, WatchOrder
+from dkv_services.etcd.watch_order import WatchBacklog, WatchOrder
 
 IO_CHUNK_BYTES = 32 * KIB  # The size of the buffers of asyncio and aiohttp.
 # Size of one socket read. A busy user's input is parsed only every few turns, one read at a time,
