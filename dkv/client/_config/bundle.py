@@ -88,9 +88,7 @@ class Bundle(NamedTuple):
 
     def check_layout(self) -> None:
         """Raise `CorruptFileError` if reformatting has hidden the endpoints, which are needed."""
-        if self.endpoints or (marker := _ENDPOINTS.encode()) not in self.text:
-            return
-        if re.search(rb"(?m)^[ \t]+" + marker, self.text) or _is_reformatted(self.text):
+        if not self.endpoints and _ENDPOINTS.encode() in self.text and _is_reformatted(self.text):
             raise _reformatted_error(self.path)
 
     def identity(
@@ -171,13 +169,13 @@ def _is_reformatted(text: bytes) -> bool:
     lines = text.decode().strip().splitlines()
     if len(lines) == 1 and lines[0].startswith(_HEADER):
         return True
-    is_intact = any(re.fullmatch(r"-----BEGIN [A-Z ]+ KEY-----\s*", line) for line in lines[:-1])
+    is_intact = any(re.fullmatch(r"\s*-----BEGIN [A-Z ]+ KEY-----\s*", line) for line in lines[:-1])
     return not is_intact and contains_secret_key("".join(lines))
 
 
 def _reformatted_error(path: Path | BundleText) -> CorruptFileError:
     return CorruptFileError(
-        f"{path} has lost its line breaks, or has been indented or encoded; pass on the original "
+        f"{path} has lost its line breaks, or has been encoded; pass on the original "
         "bundle unchanged, which in a shell needs double quotes around a variable"
     )
 
@@ -189,7 +187,8 @@ def _parse_bundle(path: Path | BundleText, text: bytes) -> Bundle:
             f"{path} is not a bundle (a file containing a certificate, its private key and the "
             "trust file); create one with `dkvctl certs client NAME --bundle FILE`"
         )
-    lines = [line for line in text.decode().splitlines() if line.startswith(_ENDPOINTS)]
+    stripped = map(str.strip, text.decode().splitlines())
+    lines = [line for line in stripped if line.startswith(_ENDPOINTS)]
     if len(lines) > 1:
         raise CorruptFileError(
             f"{path} has {len(lines)} endpoint lines, expected one; list all endpoints on one "

@@ -114,8 +114,6 @@ def test_client_without_arguments_reports_misconfiguration(
     [
         pytest.param(lambda text: " ".join(text.split()), True, id="spaces"),
         pytest.param(lambda text: text.replace("\n", ""), True, id="joined"),
-        pytest.param(lambda text: textwrap.indent(text, "  "), True, id="indented"),
-        pytest.param(lambda text: text.replace("endpoints:", " endpoints:"), True, id="one line"),
         pytest.param(lambda text: text.replace("\n", "\\n"), False, id="escaped"),
         pytest.param(lambda text: "\n".join(text.split()), False, id="split"),
         pytest.param(lambda text: text.splitlines()[0], False, id="first line"),
@@ -136,6 +134,11 @@ def test_reformatted_bundle_is_named_as_the_cause(
         use_context("a")
         assert describe_client() == "a-context:1 writer"
     assert describe_client(bundle=original.replace("\n", "\r\n")) == "a-bundle:1 writer"
+
+
+def test_indented_bundle_keeps_its_endpoints() -> None:
+    text = textwrap.indent(Path("a/full").read_text(), "  ")
+    assert describe_client(bundle=text) == "a-bundle:1 writer"
 
 
 def test_bundle_in_utf_16_is_named_as_the_cause() -> None:
