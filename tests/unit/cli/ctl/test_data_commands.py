@@ -290,7 +290,7 @@ def test_txn_accepts_the_etcdctl_input_format(ctl: Ctl) -> None:
     text = b'mod("k") > "0"\n\nput k "over written"\ndel j\n\nput "k" "new"\nput j 1\n\n'
     ctl.run("txn", Exit.FAILED, text)
     ctl.run("txn", Exit.OK, text.replace(b"\n", b"\r\n"))
-    ctl.run("txn", Exit.OK, b"\nput \xff always")
+    ctl.run("txn", Exit.OK, b'\nput "\\xff" always')
     assert "three sections" in ctl.run("txn", Exit.USAGE, text + b"del k").stderr
     assert ctl.keys() == {b"k": b"over written", b"\xff": b"always"}
 
@@ -345,7 +345,7 @@ def test_only_put_detaches_a_key_from_its_lease_and_warns(ctl: Ctl, tmp_path: Pa
     ctl.run("add to/b")
     ctl.kv.update("to/b", lambda _value: "4")
     ctl.kv.put("from/b", "5", lease=lease)
-    ctl.run("move from/ to/")
+    ctl.run("move from/ to/ --yes")
     item = ctl.kv.get("to/b")
     assert (item.value, item.lease) == (b"5", lease)
     warning = ctl.run(f"put to/b 6 --if-revision {item.mod_revision}").stderr
@@ -399,7 +399,7 @@ def test_compacted_history_is_an_unmet_condition(ctl: Ctl) -> None:
     assert ctl.lines("get k --revision 2") == ["a"]
     assert [row["value"] for row in ctl.json("history k --limit 2")] == ["c", "b"]
     ctl.cluster.compact()
-    for line in ("get k --revision 2", "diff k 2", "revert k 2", "revert k 2 --prefix"):
+    for line in ("get k --revision 2", "diff k 2", "revert k 2", "revert k/ 2 --prefix"):
         ctl.run(line, Exit.FAILED)
     assert "--revision 4 " in ctl.run("watch k --revision 2", Exit.FAILED).stderr
     ctl.run("history other", Exit.NOT_FOUND)
