@@ -236,7 +236,7 @@ image:  ## Build the container image for this machine's architecture, tagged wit
 
 packages: $(INSTALLED)-release image  ## Build all that a release publishes: that image, and in build/packages/ the wheel, source archive and chart (needs Helm).
 	@rm -rf "$(PACKAGES_DIR)" build/chart
-	@$(BIN)/python -m build --quiet --outdir "$(PACKAGES_DIR)"
+	@$(BIN)/python -m build --quiet --dependency-constraints-txt requirements/build.txt --outdir "$(PACKAGES_DIR)"
 	@$(BIN)/twine check --strict "$(PACKAGES_DIR)"/*
 	@cp -R kubernetes/dkv build/chart
 	@sed 's|^  repository: dkv$$|  repository: $(REPOSITORY)|' kubernetes/dkv/values.yaml >build/chart/values.yaml

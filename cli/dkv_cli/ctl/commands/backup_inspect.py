@@ -33,6 +33,7 @@ from dkv_cli.output import format_json, print_note, print_warning, write_raw
 from dkv_cli.parameter_types import BYTES, FILE
 from dkv_cli.progress import ProgressBar
 from dkv_services.admin.import_export.backup_exporter import read_prefix
+from dkv_services.admin.import_export.exporter import refuse_empty_replacement
 from dkv_services.backup.ancestry import choose_timeline
 from dkv_services.backup.audit_trail import AuditTrail, ChangeFilter, EventKind
 from dkv_services.backup.catalog import Timeline
@@ -207,7 +208,9 @@ def _url_or_variable(ctx: click.Context, param: click.Parameter, urls: Sequence[
 @click.option(
     "--file", type=FILE, default="-", help="Write to this file instead of standard output."
 )
-@click.option("--force", is_flag=True, help="Overwrite the file if it exists.")
+@click.option(
+    "--force", is_flag=True, help="Overwrite the file if it exists, but not with no keys."
+)
 @identity_option
 @timeline_option
 def export(
@@ -237,4 +240,5 @@ def export(
             on_progress = partial(bar.show, "reading")
             state = read_prefix(repository, selected, prefix, target, on_progress, bar.note)
         result = state.write(stream)
+        refuse_empty_replacement(file, result)
     print_export_summary(result)
