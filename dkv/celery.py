@@ -125,7 +125,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             sender = _SendPool(background, self.app.conf.broker_pool_limit)
             stack.callback(sender.close)
             entries = self._create_tasks(background.kv, sender)
-            tasks = [EntryList(background.kv, self._prefix, entries), *entries.values()]
+            entry_list = EntryList(background.kv, self._prefix, entries)
+            for name, entry in entries.items():
+                entry._omit_absent_runs(entry_list.entries[name])
+            tasks = [entry_list, *entries.values()]
             stack.callback(background.run_cleanup, partial(_close_tasks, tasks, sender))
             for task in tasks:
                 background.run(partial(task.start, wait=False))

@@ -9,7 +9,7 @@ beats that are still up correct that. They do not answer a running beat, which w
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -24,7 +24,7 @@ from dkv.client import AsyncClient, Do, If, RequestError
 from dkv.recipes._base import AsyncBackgroundRecipe, RetryPause, to_bytes
 from dkv.recipes._permit import wait_for_change
 from dkv.recipes._scheduled_task.planner import Absence
-from dkv.recipes._scheduled_task.task import AsyncScheduledTask
+from dkv.recipes._scheduled_task.task import Presence
 
 _KEY_SUFFIX = ".beat-entries"
 # For how long a difference between the beats' entries is put down to a deployment.
@@ -70,21 +70,22 @@ class EntryList(AsyncBackgroundRecipe):
     Args:
         kv: The client.
         prefix: The prefix of the application's jobs.
-        tasks: The task of each entry, by the entry's name.
+        names: The names of this beat's entries.
+
+    Attributes:
+        entries: What to give the task of each entry, by the entry's name.
     """
 
-    def __init__(
-        self, kv: AsyncClient, prefix: str, tasks: Mapping[str, AsyncScheduledTask]
-    ) -> None:
+    def __init__(self, kv: AsyncClient, prefix: str, names: Iterable[str]) -> None:
         super().__init__(kv, f"list of entries {prefix + _KEY_SUFFIX!r}")
         self._key = to_bytes(prefix + _KEY_SUFFIX)
-        self._tasks = tasks
         self._pause = RetryPause(kv, f"update the {self._description}")
         self._started_s = lowlevel.wall_time(kv)
         self._absences: dict[str, Absence] = {}
         self._has_read = asyncio.Event()
-        for name, task in tasks.items():
-            task._omit_absent_runs(partial(self._find_absence, name))
+        self.entries = {
+            name: Presence(partial(self._find_absence, name), asyncio.Event()) for name in names
+        }
 
     async def _find_absence(self, name: str) -> Absence | None:
         await self._has_read.wait()
@@ -116,7 +117,7 @@ class EntryList(AsyncBackgroundRecipe):
     async def _wait_until_outdated(self) -> None:
         while True:
             listing, _, revision = await self._read()
-            if listing is None or (listing.stopping and {*listing.entries} != {*self._tasks}):
+            if listing is None or (listing.stopping and {*listing.entries} != {*self.entries}):
                 return
             await wait_for_change(self._kv, revision, self._pause, key=self._key)
 
@@ -124,7 +125,7 @@ class EntryList(AsyncBackgroundRecipe):
         with suppress(TimeoutError):
             async with _timers.timeout(_TASK_START_TIMEOUT_S):
                 for name in self._absences:
-                    await self._tasks[name]._has_stored_schedule.wait()
+                    await self.entries[name].is_stored.wait()
 
     async def _read(self) -> _Stored:
         with before_write():
@@ -140,7 +141,7 @@ class EntryList(AsyncBackgroundRecipe):
             removed = listing.recently_removed(self._started_s)
             self._absences = {
                 name: Absence(_to_time(removed.get(name, 0)), _to_time(listing.written_at))
-                for name in self._tasks.keys() - listing.entries.keys()
+                for name in self.entries.keys() - listing.entries.keys()
             }
         self._has_read.set()
         return _Stored(listing, item.mod_revision if item else 0, outcome.store_revision)
@@ -157,14 +158,14 @@ class EntryList(AsyncBackgroundRecipe):
         now_s = lowlevel.wall_time(self._kv)
         before = listing.entries if listing else {}
         removed = listing.recently_removed(now_s) if listing else {}
-        for name in before.keys() - self._tasks.keys():
+        for name in before.keys() - self.entries.keys():
             # If a newer beat has the entry, this one is probably about to be replaced.
             is_newer = before[name] > self._started_s
             removed[name] = now_s + _DEPLOYMENT_S if is_newer else self._started_s
         entries = {}
-        for name, task in self._tasks.items():
+        for name, presence in self.entries.items():
             # Once an entry is listed, the next beat to start makes up what its record calls for.
-            if name in before or name not in self._absences or task._has_stored_schedule.is_set():
+            if name in before or name not in self._absences or presence.is_stored.is_set():
                 entries[name] = max(before.get(name, 0), self._started_s)
                 removed.pop(name, None)
         return _Listing(entries, removed, now_s, is_stopping)

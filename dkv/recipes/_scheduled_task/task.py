@@ -88,6 +88,18 @@ class Slots(NamedTuple):
     failing: asyncio.Lock
 
 
+class Presence(NamedTuple):
+    """What a task and the list of its application's entries tell each other.
+
+    Attributes:
+        find_absence: Returns when the entry was missing from the list, or None if it was not.
+        is_stored: Set once the record has this replica's schedule, and accounts for any absence.
+    """
+
+    find_absence: Callable[[], Awaitable[Absence | None]]
+    is_stored: asyncio.Event
+
+
 class AsyncScheduledRun(BaseLeadership):
     """One attempt of a run, which an `AsyncScheduledTask` passes to its function.
 
@@ -148,9 +160,8 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         self._shutdown_timeout = shutdown_timeout
         self._pause = RetryPause(kv, f"run {self._description}")
         self._slots: Slots | None = None
-        self._find_absence: Callable[[], Awaitable[Absence | None]] | None = None
-        # Set once the record has this replica's schedule, and accounts for any absence.
-        self._has_stored_schedule = asyncio.Event()
+        self._presence: Presence | None = None
+        self._identity = (id(kv), self._prefix)
         self._reset_state()
 
     async def close(self) -> None:
@@ -159,6 +170,8 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         Cancelling this call cancels the function. The task keeps the run's lock until the function
         has ended, for which you can wait by calling this again.
         """
+        if _started_tasks.get(self._identity) is self:
+            del _started_tasks[self._identity]  # A successor need not wait for the last run.
         try:
             await super().close()
         except asyncio.CancelledError:
@@ -171,20 +184,19 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
             self._cancel_function(self._call)
 
     def _start_task(self) -> None:
-        identity = (id(self._kv), self._prefix)
-        other = _started_tasks.get(identity)
-        if other and other.running and not other._is_closed:
+        other = _started_tasks.get(self._identity)
+        if other and other.running:
             raise Invalid(
                 Code.BAD_REQUEST,
                 f"another {self._description} is running on this client, and the two would take "
                 "each other's runs; give each job its own name, or each replica its own client",
             )
         super()._start_task()
-        _started_tasks[identity] = self
+        _started_tasks[self._identity] = self
 
-    def _omit_absent_runs(self, find_absence: Callable[[], Awaitable[Absence | None]]) -> None:
+    def _omit_absent_runs(self, presence: Presence) -> None:
         """Start as a new task does if a run was due during an absence, instead of making it up."""
-        self._find_absence = find_absence
+        self._presence = presence
 
     def _share_slots(self, slots: Slots) -> None:
         """Call the function only while no other task in the same slot calls its own.
@@ -251,7 +263,8 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
             # This has a lock of its own, so that a start does not wait for a long run.
             await self._compete(START_LOCK, stored, partial(self._store_schedule, stored))
             return
-        self._has_stored_schedule.set()
+        if self._presence:
+            self._presence.is_stored.set()
         self._set_ready()
         self._warn_of_rival_schedule(record)
         record = self._planner.adopt(record, since=self._handled_until)
@@ -265,9 +278,9 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
             await self._compete(RUN_LOCK, stored, partial(self._advance, stored, record, waited))
 
     async def _is_returning(self, record: Record) -> bool:
-        if self._find_absence is None or self._handled_until is not None:
+        if self._presence is None or self._handled_until is not None:
             return False
-        absence = await self._find_absence()
+        absence = await self._presence.find_absence()
         return bool(absence and self._planner.was_due_during(absence, record, self._checked_at))
 
     async def _take_slot(self, record: Record) -> timedelta:

@@ -49,7 +49,10 @@ class Deployment(ExitStack):
         tasks = {"purge": task} if has_entry else {}
         beat.recipes = [*tasks.values()]
         if has_list:
-            beat.recipes.append(EntryList(beat.kv, "shop/", tasks))
+            entry_list = EntryList(beat.kv, "shop/", tasks)
+            beat.recipes.append(entry_list)
+            if has_entry:
+                task._omit_absent_runs(entry_list.entries["purge"])
         for recipe in beat.recipes:
             beat.run(recipe.start(wait=False))
         self.world.run(settle_s * SECOND)

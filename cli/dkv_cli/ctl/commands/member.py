@@ -75,7 +75,8 @@ _wait_option = click.option(
 )
 
 
-def _parse_name(text: str) -> str:
+def node_name(text: str) -> str:
+    """Check an argument that names a node."""
     return check_name(text, "node name")
 
 
@@ -150,7 +151,7 @@ def _format_cells(row: JsonObject) -> JsonObject:
 
 # -- adding --------------------------------------------------------------------------------------
 @member.command()
-@click.argument("name", type=_parse_name)
+@click.argument("name", type=node_name)
 @click.argument("peer_address", metavar="[HOST:PORT]", default="", callback=_normalize_address)
 @_client_address_option
 @click.option(
@@ -253,7 +254,7 @@ def _wait_for_role(client: Client, name: str, role: str, timeout_s: float) -> No
 
 # -- all members at once -------------------------------------------------------------------------
 @member.command(name="set")
-@click.argument("names", type=_parse_name, nargs=-1, required=True)
+@click.argument("names", type=node_name, nargs=-1, required=True)
 @click.option("--no-wait", is_flag=True, help="Do not wait for new members to join.")
 @click.option(
     "--wait",
@@ -310,7 +311,7 @@ def set_members(
 
 # -- other changes -------------------------------------------------------------------------------
 @member.command()
-@click.argument("name", type=_parse_name)
+@click.argument("name", type=node_name)
 @_force_option
 @_dry_run_option
 @click.pass_obj
@@ -330,7 +331,7 @@ def promote(global_options: GlobalOptions, name: str, force: bool, dry_run: bool
 
 
 @member.command()
-@click.argument("name", type=_parse_name)
+@click.argument("name", type=node_name)
 @_force_option
 @_dry_run_option
 @click.pass_obj
@@ -357,7 +358,7 @@ def _remove(global_options: GlobalOptions, name: str, *, force: bool, dry_run: b
 
 
 @member.command()
-@click.argument("name", type=_parse_name)
+@click.argument("name", type=node_name)
 @_peer_address_option
 @_client_address_option
 @click.option("--certificate", type=FILE, help="The node's new certificate, after a key rotation.")
@@ -399,8 +400,8 @@ def update(
 
 
 @member.command()
-@click.argument("old", type=_parse_name)
-@click.argument("new", type=_parse_name, required=False)
+@click.argument("old", type=node_name)
+@click.argument("new", type=node_name, required=False)
 @_peer_address_option
 @_client_address_option
 @_force_option

@@ -24,7 +24,7 @@ def test_saved_context_can_be_loaded() -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["", "[]", "{}", "\0", '{"endpoints": 5}', '{"endpoints": ["a:1"], "insecure": "no"}']
+    "text", ["", "[]", "{}", "{", '{"endpoints": 5}', '{"endpoints": ["a:1"], "insecure": "no"}']
 )
 def test_corrupt_file_is_reported_and_can_be_deleted(config: Path, text: str) -> None:
     save_context(PRODUCTION)
