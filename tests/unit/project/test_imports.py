@@ -86,7 +86,12 @@ def test_recipes_import_only_the_public_api() -> None:
 
 @pytest.mark.ci
 def test_no_module_assigns_private_attributes_of_another() -> None:
-    within_their_module = {("core", "other._files")}
+    allowed = {
+        ("core", "other._files"),  # This is an object of the same module.
+        # Celery has no public way to drop the connections that it has made with other options.
+        ("celery", "app._pool"),
+        ("celery", "app.amqp._producer_pool"),
+    }
     assert not [
         f"{path}:{node.lineno} assigns {ast.unparse(node)}"
         for package in ("dkv", "actors", "services", "cli")
@@ -98,7 +103,7 @@ def test_no_module_assigns_private_attributes_of_another() -> None:
         and node.attr.startswith("_")
         and not node.attr.endswith("__")
         and ast.unparse(node.value) not in ("self", "cls")
-        and (path.stem, ast.unparse(node)) not in within_their_module
+        and (path.stem, ast.unparse(node)) not in allowed
     ]
 
 

@@ -3,14 +3,11 @@
 import errno
 import json
 import os
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 from unittest.mock import patch
 
 import pytest
-from click.testing import CliRunner, Result
 
 from dkv._errors import Code, request_error
 from dkv._host.process_identity import describe_process
@@ -19,37 +16,13 @@ from dkv._protocol.status import NodeStatus, StateMachineStatus
 from dkv.client import Client, ConditionFailed, Unavailable, Uncertain
 from dkv.client._results import Response
 from dkv.testing import MemoryCluster
-from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from dkv_cli.progress import ProgressBar
 from dkv_services.admin.import_export.importer import Importer
 from dkv_services.admin.import_export.source_items import KeyValue
 from dkv_services.formatting.text import escape
 from tests.support.backup.sample_backup import BACKUP
-
-
-class Ctl:
-    """Runs `dkvctl` in this process against an in-memory cluster, and checks its exit code."""
-
-    def __init__(self, cluster: MemoryCluster) -> None:
-        self.cluster = cluster
-        self.kv = cluster.client(timeout=30)
-
-    def run(self, line: str, code: int = 0, stdin: bytes = b"") -> Result:
-        line = line.replace(os.sep, "/")  # shlex would drop the backslashes of a Windows path.
-        args = shlex.split(f"--endpoint {self.cluster.endpoint} --insecure --timeout 30s {line}")
-        result = CliRunner().invoke(cli, args, input=stdin, catch_exceptions=False)
-        assert result.exit_code == code, result.output
-        return result
-
-    def lines(self, line: str, code: int = 0, stdin: bytes = b"") -> list[str]:
-        return self.run(line, code, stdin).stdout.splitlines()
-
-    def json(self, line: str) -> Any:
-        return json.loads(self.run(f"-o json {line}").stdout)
-
-    def keys(self) -> dict[bytes, bytes | None]:
-        return {item.key: item.value for item in self.kv.list("")}
+from tests.support.client.memory_ctl import Ctl
 
 
 @pytest.fixture

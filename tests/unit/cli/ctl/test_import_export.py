@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
-from tests.unit.cli.ctl.test_data_commands import Ctl
+from tests.support.client.memory_ctl import Ctl
 
 LINE = '{"key": "port", "value": "5 €"}\n'
 
