@@ -67,6 +67,25 @@ def exclude_temporary_file(path: str, pattern: bytes) -> None:
             _add_pattern(directory, pattern)
 
 
+def exclude_matching(directory: Path, *patterns: str) -> None:
+    """Like `exclude_secret`, for a directory's present and future entries that match a pattern."""
+    path = os.path.realpath(directory)
+    if not _is_in_checkout(path):
+        return
+    try:
+        prefix = b"/" + _escape(_run_git(path, "rev-parse", "--show-prefix"))
+        exclude_files = {
+            _add_pattern(path, prefix + pattern.encode())
+            for pattern in patterns
+            if not _is_ignored(path, pattern)
+        }
+    except OSError as error:
+        _report(f"warning: dkv's files in {path} cannot be kept out of git: {error}")
+        return
+    for file in exclude_files:
+        _report(f"note: dkv's files in {path} are secret, so they are now listed in {file}")
+
+
 def exclude_redirected_output(fd: int) -> None:
     """Like `exclude_secret`, for the file to which a shell has redirected a descriptor, if any."""
     with suppress(OSError):

@@ -28,7 +28,7 @@ from typing import NamedTuple
 from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
 from dkv._host.files import exists, list_matching, sync_directory
-from dkv._host.git import GITIGNORE, ignore_directory
+from dkv._host.git import GITIGNORE, exclude_matching, ignore_directory
 from dkv._host.shared_directories import check_directory, find_entry
 from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.runtime.storage.disk_space import FileDiskSpace, has_free_space
@@ -102,7 +102,9 @@ def _hide_from_git(directory: Path) -> None:
     patterns = (*_OWN_PATTERNS, GITIGNORE, "lost+found")
     is_shared = any(not any(map(path.match, patterns)) for path in directory.iterdir())
     # A user who names the directory "." works in it, even if it is still empty.
-    if not is_shared and directory != Path():
+    if is_shared or directory == Path():
+        exclude_matching(directory, *_OWN_PATTERNS)
+    else:
         ignore_directory(directory)
 
 

@@ -184,8 +184,10 @@ def test_files_of_the_user_stay_visible_to_git(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_written_later: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)
+    assert _list_visible_to_git(tmp_path) == []
     if not is_written_later:
         Path("app.py").touch()
     OpenStores(Path() if is_written_later else tmp_path).close()
     Path("app.py").touch()
-    assert "app.py" in _list_visible_to_git(tmp_path)
+    Path("state.9.db").touch()
+    assert _list_visible_to_git(tmp_path) == ["app.py"]
