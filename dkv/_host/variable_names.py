@@ -49,7 +49,7 @@ DKV_SETTINGS = (
 # `dkvctl watch` sets DKV_KEY for its command. Nothing else that dkv sets resembles a setting.
 _KNOWN_NAMES = frozenset((*DKVCTL_SETTINGS, *DKV_SETTINGS, "DKV_KEY"))
 # One slip from `DKV_`, but common in other programs, as in DEV_HOST or KV_NAME.
-_FOREIGN_PREFIXES = ("DEV_", "KV_")
+_FOREIGN_PREFIXES = ("AKV_", "DAV_", "DEV_", "KV_")
 
 
 def check_spelling(

@@ -81,6 +81,8 @@ class EnvFile:
             if not isinstance(atom, Variable):
                 parts.append(_as_inherited(atom.resolve({})))
                 continue
+            if "${" in (atom.default or ""):  # The parser has ended it at the inner brace.
+                return value
             source: Mapping[str, str] = self.values if atom.name in self.values else os.environ
             parts.append(source.get(atom.name) or _as_inherited(atom.default or ""))
             if atom.default is None and atom.name not in source:
@@ -94,7 +96,7 @@ class EnvFile:
         return "".join(parts)
 
     def _check_value(self, name: str, number: int) -> None:
-        if missing := printable(self._missing[name]):
+        if missing := printable(self._missing.get(name, "")):
             raise self._error(
                 number,
                 f"{name} uses the variable {missing}, which is not set; set it, or give a default, "
@@ -104,7 +106,9 @@ class EnvFile:
             raise self._error(number, f"{match[1]} is part of {name}; give it a line of its own")
         if name in DKV_SETTINGS and _UNEXPANDED.search(self.values[name]):
             raise self._error(
-                number, f"cannot expand the `$` in {name}; write ${{NAME}} or ${{NAME:-default}}"
+                number,
+                f"cannot expand the `$` in {name}; write ${{NAME}} or ${{NAME:-default}}, with no "
+                "variable in the default",
             )
 
     def _error(self, number: int, message: str) -> Misconfigured:

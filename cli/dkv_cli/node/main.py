@@ -444,6 +444,11 @@ for subcommand in (
 
 def _reject_node_options(ctx: click.Context, params: dict[str, Any]) -> None:
     """Raise `UsageError` if a node option precedes a subcommand, which would ignore it."""
+    if ctx.invoked_subcommand == "local" and ENV_FILE in ctx.meta:
+        raise click.UsageError(
+            "`dkv local` does not read --env-file or DKV_ENV_FILE; pass its settings as options, "
+            "or export them"
+        )
     for name in params:
         if ctx.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
             option = f"--{name.replace('_', '-')}"

@@ -70,6 +70,7 @@ def test_variables_of_kubernetes_and_other_programs_are_harmless() -> None:
     links = ("PORT", "SERVICE_HOST", "SERVICE_PORT", "PORT_3000_TCP")
     check(*(f"{service}_{link}" for service in services for link in links))
     check("DEV_HOST", "KV_NAME", "DB_HOST", "DKV_TIMEOUT", "DKV_BUNDLE", "_DKVCTL_COMPLETE")
+    check("AKV_NAME", "DAV_HOST")
 
 
 @pytest.mark.ci

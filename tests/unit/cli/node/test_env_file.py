@@ -36,6 +36,8 @@ def file(tmp_path: Path) -> Path:
         ("A=${UNSET}/a\nDKV_DATA_DIR=${A:-b}", "line 2: DKV_DATA_DIR uses the variable UNSET"),
         ("DKV_DATA_DIR=/data/$NODE", "line 1: cannot expand the `$` in DKV_DATA_DIR"),
         ("DKV_DATA_DIR=/data/${NODE:?}", "line 1: cannot expand the `$` in DKV_DATA_DIR"),
+        ("A=a\nDKV_DATA_DIR=${A:-${B}}", "line 2: cannot expand the `$` in DKV_DATA_DIR"),
+        ("A=a\nB=${A:-${C:-c}}\nDKV_NAME=${B}", "line 3: cannot expand the `$` in DKV_NAME"),
     ],
 )
 def test_line_that_would_be_lost_is_refused(file: Path, text: str, message: str) -> None:
@@ -76,6 +78,13 @@ def test_unusable_setting_is_named(file: Path, text: str, command: list[str], me
     file.write_text(text)
     result = CliRunner().invoke(dkv, [f"--env-file={file}", *command])
     assert f"{file}, {message}" in str(result.exception)
+
+
+def test_local_cluster_refuses_the_file_that_it_would_ignore(file: Path) -> None:
+    file.write_text("DKV_BACKUP_RECIPIENT=age1abc")
+    result = CliRunner().invoke(dkv, [f"--env-file={file}", "local", "--help"])
+    assert result.exit_code == 2
+    assert "`dkv local` does not read --env-file" in result.output
 
 
 @pytest.mark.parametrize(
