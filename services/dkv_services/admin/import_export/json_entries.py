@@ -55,10 +55,14 @@ def find_origin(fields: JsonObject) -> Origin | None:
     order = list(fields)[:3]
     if order == _ETCD_FIELD_ORDER:
         return Origin.ETCD
-    # A tool has changed the order. dkv gives a lease as null or a string, and etcdctl as a number.
-    if order == _DKV_FIELD_ORDER or not isinstance(fields.get("lease", 0), int):
+    if order == _DKV_FIELD_ORDER or "author" in fields:
         return Origin.DKV
-    return Origin.ETCD if has_encoded_key_and_value(fields) else None
+    # A tool has changed the order. dkv gives a lease as null or a string, and etcdctl as a number.
+    # But jq also writes null for the lease that etcdctl has omitted.
+    is_encoded = has_encoded_key_and_value(fields)
+    if isinstance(fields.get("lease", 0), int):
+        return Origin.ETCD if is_encoded else None
+    return None if is_encoded else Origin.DKV
 
 
 def is_leased(fields: JsonObject, origin: Origin) -> bool:

@@ -184,6 +184,9 @@ class _Reader:
     def _read_array(self, name: str, objects: list[Any], origin: Origin | None) -> list[SourceItem]:
         if not objects:
             raise SourceError(f"the list of keys is empty ({name}); check the prefix that you read")
+        # Skipping each of millions of entries would take far more memory than the file.
+        if not any(map(_has_key_or_is_boundary, objects)):
+            raise SourceError(f'no entry of the list has a "key" field ({name})')
         if not (origin or self._base64_fields or any(map(is_boundary, objects))):
             unknown = [each for each in objects if isinstance(each, dict) and not find_origin(each)]
             if may_have_encoded_values(unknown):
@@ -273,6 +276,10 @@ class _Reader:
         if is_leased(fields, origin):
             return LeasedKey(self._mapping.apply(key) or key)
         return self._mapping.place(name, key, value, self._limits)
+
+
+def _has_key_or_is_boundary(fields: Any) -> bool:
+    return isinstance(fields, dict) and ("key" in fields or is_boundary(fields))
 
 
 def _skip(name: str, reason: str) -> SkippedItem:

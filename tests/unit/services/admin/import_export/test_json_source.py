@@ -111,6 +111,7 @@ def test_text_that_is_also_valid_base64_stays_text(text: str, key: bytes, value:
         ('{"key": "a", "flags": 0, "value": "eA==", "owner": "ada"}', "values"),
         ('[{"key": "YQ==", "value": "eA=="}]', "keys-and-values"),
         ('{"key": "YQ==", "value": "eA=="}', "keys-and-values"),
+        ('{"key": "YQ==", "value": "eA==", "mod_revision": 2, "lease": null}', "keys-and-values"),
     ],
 )
 def test_doubtful_base64_needs_a_choice(text: str, choice: str) -> None:
@@ -124,6 +125,7 @@ def test_doubtful_base64_needs_a_choice(text: str, choice: str) -> None:
     ("text", "message"),
     [
         (" \n\n", "the input is empty"),
+        ('[1,\n{"Key": "a", "Value": "x"}]', 'no entry of the list has a "key"'),
         ("[]", "the list of keys is empty"),
         ('{"header": {"revision": 1}}', "the list of keys is empty"),
         (json.dumps({"header": {}, "kvs": ETCD, "more": True}), "without --limit"),
@@ -161,7 +163,7 @@ def test_document_that_is_not_utf8_names_the_line() -> None:
     "line",
     [
         "nonsense",
-        "[1]",
+        "1",
         '{"key": "a", "val',
         '{"key": "a"}',
         '{"key": 1, "value": "x"}',
