@@ -21,13 +21,17 @@ _KEY_IN_DER = re.compile(
     rb"\x30(?:[\x20-\x7f]|\x80|\x81.|\x82..)\x02\x01(?:\x00[\x02\x30]|\x01[\x04\x30]|\x03\x30)",
     re.DOTALL,
 )
+# An encrypted PKCS #8 key starts with the identifier of a password scheme, from PKCS #5 or #12.
+_ENCRYPTED_KEY_IN_DER = re.compile(
+    rb"\x30(?:\x81.|\x82..)\x30\x81?.\x06.\x2a\x86\x48\x86\xf7\x0d\x01[\x05\x0c]", re.DOTALL
+)
 _PRIVATE_PART_OF_JWK = re.compile(rb'"d"\s{0,80}:\s{0,80}"[\w-]{40}')
 _ENCODED_DATA = re.compile(rb"[A-Za-z0-9+/]{40,}")
 
 
 def holds_private_key(content: bytes) -> bool:
     """Return whether a file has a private key anywhere in it, even an encrypted or encoded one."""
-    if _KEY_IN_DER.match(content):
+    if _KEY_IN_DER.match(content) or _ENCRYPTED_KEY_IN_DER.match(content):
         return True
     # Without its null bytes, ASCII text is the same in UTF-16 as in UTF-8.
     text = content.replace(b"\0", b"")

@@ -42,6 +42,13 @@ def test_private_key_in_der_is_recognised() -> None:
 
 
 @pytest.mark.parametrize(
+    "start", ["3082052d305706092a864886f70d01050d", "308204ea301c060a2a864886f70d010c0103"]
+)
+def test_encrypted_private_key_in_der_is_recognised(start: str) -> None:
+    assert holds_private_key(bytes.fromhex(start) + b"k" * 32)
+
+
+@pytest.mark.parametrize(
     "text",
     [
         _pem("CERTIFICATE"),
