@@ -57,9 +57,11 @@ def complete_advice(message: str, packed_op: bytes) -> str:
         request = decode_txn(op.body, validator) if isinstance(op, ops.Txn) else op
     except InvalidRequestError:
         return message
-    # The user may already have the read access that the request needs.
-    writes = [access for access in needed_access(request) if access.write]
-    return message.replace(match[0], advise(match[1], writes)) if writes else message
+    # The client cannot tell which keys the user may read already, so it names them all.
+    needed = [*needed_access(request)]
+    if not any(access.write for access in needed):
+        return message
+    return message.replace(match[0], advise(match[1], needed))
 
 
 def _widen(access: KeyAccess) -> KeyAccess:

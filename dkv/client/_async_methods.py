@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from dkv._errors import (
     Code,
     ConditionFailed,
+    Denied,
     Invalid,
     Rejected,
     RequestError,
@@ -376,11 +377,18 @@ class AsyncMethods(ABC):
         """
         if on_overwrite is not None:
             calls.check_callback("on_overwrite", on_overwrite)
-        if single_key:
-            return await self._copy_key(as_bytes(prefix), as_bytes(to), move, on_overwrite, timeout)
-        prefix = calls.as_prefix(prefix, _copy.SINGLE_KEY_ADVICE)
-        to = calls.as_prefix(to, _copy.SINGLE_KEY_ADVICE)
-        return await self._copy_prefix(ops.Copy(prefix, to, move), on_overwrite, timeout)
+        if not single_key:
+            prefix = calls.as_prefix(prefix, _copy.SINGLE_KEY_ADVICE)
+            to = calls.as_prefix(to, _copy.SINGLE_KEY_ADVICE)
+        op = ops.Copy(as_bytes(prefix), as_bytes(to), move)
+        try:
+            if single_key:
+                return await self._copy_key(op.prefix, op.to, move, on_overwrite, timeout)
+            return await self._copy_prefix(op, on_overwrite, timeout)
+        except Denied:
+            # The denial of one read advises too little, so provoke that of the whole copy.
+            await self._call(_copy.check_access(op, single_key), timeout)
+            raise
 
     async def _copy_key(
         self,
@@ -392,12 +400,10 @@ class AsyncMethods(ABC):
     ) -> int:
         if key == to:
             raise Invalid(Code.BAD_REQUEST, f"cannot copy or move key {quote_key(key)} to itself")
-        with before_write(will_write=move):
-            source = await self.get(key, consistency=LINEARIZABLE, timeout=timeout)
+        source = await self.get(key, consistency=LINEARIZABLE, timeout=timeout)
         if source is None:
             return 0
-        with before_write():
-            overwritten = await self.get(to, consistency=LINEARIZABLE, timeout=timeout)
+        overwritten = await self.get(to, consistency=LINEARIZABLE, timeout=timeout)
         if overwritten:
             _copy.check_lease(overwritten, source.lease if move else 0)
             if on_overwrite:
@@ -412,10 +418,9 @@ class AsyncMethods(ABC):
         on_overwrite: Callable[[Sequence[bytes]], object] | None,
         timeout: float | None,
     ) -> int:
-        with before_write():
-            first = await self.page(
-                op.to, limit=1, keys_only=True, consistency=LINEARIZABLE, timeout=timeout
-            )
+        first = await self.page(
+            op.to, limit=1, keys_only=True, consistency=LINEARIZABLE, timeout=timeout
+        )
         conditions = [If.count(op.to) == 0]
         if first.items or first.token:
             leases, revision = await self._find_targets(op, timeout)
@@ -439,10 +444,9 @@ class AsyncMethods(ABC):
         page = None
         revision = 0
         while page is None or page.token:
-            with before_write(will_write=op.move):
-                page = await self._call(
-                    calls.keys_after(page, op.prefix, end_of_prefix(op.prefix)), timeout
-                )
+            page = await self._call(
+                calls.keys_after(page, op.prefix, end_of_prefix(op.prefix)), timeout
+            )
             revision = revision or page.store_revision
             for item in page.items:
                 leases[op.to + item.key.removeprefix(op.prefix)] = item.lease if op.move else 0

@@ -45,6 +45,14 @@ def copy_if(conditions: Sequence[Compare], op: ops.Copy) -> CallSpec[Outcome]:
     return transact(Do.txn(then=[*guards, Do(op)]))
 
 
+def check_access(op: ops.Copy, single_key: bool) -> CallSpec[Outcome]:
+    """Build a transaction that changes nothing, but needs all permissions of a copy."""
+    if not single_key:
+        return transact(Do.txn(otherwise=[Do(op)]))
+    use_source = Do.delete if op.move else Do.get
+    return transact(Do.txn(otherwise=[use_source(op.prefix), Do.put(op.to, b"")]))
+
+
 def overwrites_only(
     overwritten: Sequence[Item], targets: Sequence[bytes], prefix: bytes, revision: int
 ) -> list[Compare]:

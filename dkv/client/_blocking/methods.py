@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from dkv._errors import (
     Code,
     ConditionFailed,
+    Denied,
     Invalid,
     Rejected,
     RequestError,
@@ -367,11 +368,18 @@ class SyncMethods(ABC):
         """
         if on_overwrite is not None:
             calls.check_callback("on_overwrite", on_overwrite)
-        if single_key:
-            return self._copy_key(as_bytes(prefix), as_bytes(to), move, on_overwrite, timeout)
-        prefix = calls.as_prefix(prefix, _copy.SINGLE_KEY_ADVICE)
-        to = calls.as_prefix(to, _copy.SINGLE_KEY_ADVICE)
-        return self._copy_prefix(ops.Copy(prefix, to, move), on_overwrite, timeout)
+        if not single_key:
+            prefix = calls.as_prefix(prefix, _copy.SINGLE_KEY_ADVICE)
+            to = calls.as_prefix(to, _copy.SINGLE_KEY_ADVICE)
+        op = ops.Copy(as_bytes(prefix), as_bytes(to), move)
+        try:
+            if single_key:
+                return self._copy_key(op.prefix, op.to, move, on_overwrite, timeout)
+            return self._copy_prefix(op, on_overwrite, timeout)
+        except Denied:
+            # The denial of one read advises too little, so provoke that of the whole copy.
+            self._call(_copy.check_access(op, single_key), timeout)
+            raise
 
     def _copy_key(
         self,
@@ -383,12 +391,10 @@ class SyncMethods(ABC):
     ) -> int:
         if key == to:
             raise Invalid(Code.BAD_REQUEST, f"cannot copy or move key {quote_key(key)} to itself")
-        with before_write(will_write=move):
-            source = self.get(key, consistency=LINEARIZABLE, timeout=timeout)
+        source = self.get(key, consistency=LINEARIZABLE, timeout=timeout)
         if source is None:
             return 0
-        with before_write():
-            overwritten = self.get(to, consistency=LINEARIZABLE, timeout=timeout)
+        overwritten = self.get(to, consistency=LINEARIZABLE, timeout=timeout)
         if overwritten:
             _copy.check_lease(overwritten, source.lease if move else 0)
             if on_overwrite:
@@ -403,10 +409,7 @@ class SyncMethods(ABC):
         on_overwrite: Callable[[Sequence[bytes]], object] | None,
         timeout: float | None,
     ) -> int:
-        with before_write():
-            first = self.page(
-                op.to, limit=1, keys_only=True, consistency=LINEARIZABLE, timeout=timeout
-            )
+        first = self.page(op.to, limit=1, keys_only=True, consistency=LINEARIZABLE, timeout=timeout)
         conditions = [If.count(op.to) == 0]
         if first.items or first.token:
             leases, revision = self._find_targets(op, timeout)
@@ -428,10 +431,7 @@ class SyncMethods(ABC):
         page = None
         revision = 0
         while page is None or page.token:
-            with before_write(will_write=op.move):
-                page = self._call(
-                    calls.keys_after(page, op.prefix, end_of_prefix(op.prefix)), timeout
-                )
+            page = self._call(calls.keys_after(page, op.prefix, end_of_prefix(op.prefix)), timeout)
             revision = revision or page.store_revision
             for item in page.items:
                 leases[op.to + item.key.removeprefix(op.prefix)] = item.lease if op.move else 0

@@ -62,6 +62,15 @@ CALLS: dict[str, tuple[Callable[[Client], object], str]] = {
         lambda kv: kv.copy("a/k", "own/k", move=True, single_key=True),
         "grant web --write a/k",
     ),
+    "copy between others": (lambda kv: kv.copy("a/", "b/"), "grant web --read a/ --write b/"),
+    "move between others": (
+        lambda kv: kv.copy("a/", "b/", move=True),
+        "grant web --write a/ --write b/",
+    ),
+    "copy key between others": (
+        lambda kv: kv.copy("a/k", "b/k", single_key=True),
+        "grant web --read a/k --write b/k",
+    ),
     "lock": (lambda kv: kv.lock("a/lock").acquire(), "grant web --write a/lock/"),
     "semaphore": (lambda kv: Semaphore(kv, "a", limit=2).acquire(), "grant web --write a/"),
     "queue": (lambda kv: WorkQueue(kv, "a").put("job"), "grant web --write a/"),
@@ -87,12 +96,14 @@ def test_following_the_hint_permits_the_call(name: str) -> None:
         call(web)
 
 
-@pytest.mark.parametrize("name", ["put", "txn", "delete range", "lock", "queue"])
+@pytest.mark.parametrize(
+    "name", ["put", "txn", "delete range", "copy in txn", "copy between others", "lock", "queue"]
+)
 def test_hint_names_the_keys_although_no_key_is_writable(name: str) -> None:
-    call, expected_command = CALLS[name]
+    call, expected_commands = CALLS[name]
     with MemoryCluster() as cluster, pytest.raises(Denied) as caught:
-        call(cluster.client(name="web", role="reader", timeout=30))
-    assert re.findall("`dkvctl access ([^`]*)`", str(caught.value)) == [expected_command]
+        call(cluster.client(name="web", read="own/", timeout=30))
+    assert "; ".join(re.findall("`dkvctl access ([^`]*)`", str(caught.value))) == expected_commands
 
 
 def test_hint_for_many_keys_says_that_it_is_incomplete() -> None:
