@@ -753,7 +753,7 @@ class AsyncMethods(ABC):
 
     # -- space -----------------------------------------------------------------------------------
     async def compact(
-        self, revision: int | None = None, *, keep: int | None = None, timeout: float | None = None
+        self, revision: int = OMITTED, *, keep: int = OMITTED, timeout: float | None = None
     ) -> int:
         """Delete old revisions.
 

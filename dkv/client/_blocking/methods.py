@@ -732,7 +732,7 @@ class SyncMethods(ABC):
 
     # -- space -----------------------------------------------------------------------------------
     def compact(
-        self, revision: int | None = None, *, keep: int | None = None, timeout: float | None = None
+        self, revision: int = OMITTED, *, keep: int = OMITTED, timeout: float | None = None
     ) -> int:
         """Delete old revisions.
 

@@ -348,13 +348,19 @@ def delete_range(start: Key, end: Key) -> ops.DeleteRange:
     return ops.DeleteRange(as_bytes(start), as_bytes(end))
 
 
-def compact(revision: int | None, keep: int | None) -> CallSpec[int]:
+def compact(revision: int, keep: int) -> CallSpec[int]:
     """Build a compaction up to `revision`, or of all but the last `keep` revisions."""
+    if None in (revision, keep):
+        raise TypeError(
+            "`revision` and `keep` must not be None; omit the one that you do not use, or pass "
+            "keep=0 to discard all history"
+        )
+    op = ops.Compact(None if revision is OMITTED else revision, None if keep is OMITTED else keep)
 
     def parse(response: CallResult) -> int:
         return CompactResult.from_wire(response.result).compact_revision
 
-    return CallSpec(encode(ops.Compact(revision, keep)), parse)
+    return CallSpec(encode(op), parse)
 
 
 # -- reads ---------------------------------------------------------------------------------------

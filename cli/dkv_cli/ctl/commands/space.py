@@ -40,7 +40,9 @@ def compact(
         if dry_run:
             _print_compaction_preview(global_options.output_format, client.status(), revision, keep)
             return
-        compact_revision = client.compact(revision, keep=keep)
+        compact_revision = (
+            client.compact(keep=keep or 0) if revision is None else client.compact(revision)
+        )
     print_result(
         global_options.output_format,
         {"compact_revision": compact_revision},
