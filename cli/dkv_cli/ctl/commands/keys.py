@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from dkv._errors import RequestError
+from dkv._errors import RequestError, before_write
 from dkv._host.files import input_name, open_input
 from dkv._limits import MIB
 from dkv.client import Client
@@ -231,7 +231,8 @@ def delete(
     with global_options.client() as client:
         if prefix:
             if not yes:
-                _confirm_deletion(client.count(key), key)
+                with before_write():
+                    _confirm_deletion(client.count(key), key)
             count = client.delete_prefix(key)
         elif if_revision is None:
             count = client.delete(key).count

@@ -11,6 +11,7 @@ from dkv.client import Client, Denied, Do, If, RawPrefix
 from dkv.recipes import ScheduledTask, Semaphore, WorkQueue
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.main import cli
+from dkv_cli.ctl.options import GlobalOptions
 
 
 def start_task(kv: Client) -> None:
@@ -112,3 +113,11 @@ def test_hint_for_many_keys_says_that_it_is_incomplete() -> None:
         with pytest.raises(Denied, match="allow part of it") as caught:
             web.txn(then=[Do.put(f"k{number}", "") for number in range(100)])
     assert str(caught.value).count("--write") == 16
+
+
+def test_hint_of_a_deletion_that_first_counts_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    with MemoryCluster() as cluster:
+        web = cluster.client(name="web", write=["own/"], timeout=30)
+        monkeypatch.setattr(GlobalOptions, "client", lambda _options: web)
+        result = CliRunner().invoke(cli, ["delete", "--prefix", "a/"])
+    assert re.findall("`dkvctl access ([^`]*)`", result.output) == ["grant web --write a/"]
