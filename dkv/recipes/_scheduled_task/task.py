@@ -60,6 +60,7 @@ _MAX_CLOCK_LEAD = timedelta(seconds=60)
 # A full store still admits a lock, so each try adds to its history before the claim is rejected.
 _QUOTA_DELAY_S = 5.0
 _WARNING_INTERVAL_S = 60.0
+_SLOW_CLOSE_WARNING_S = 8.0  # Docker kills a container after 10 s.
 
 # The work of a turn. It gets the permit, and a time that is safe to record.
 _Turn = Callable[[AsyncLeaderPermit, datetime], Awaitable[None]]
@@ -321,7 +322,8 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         self._is_stopping = True
         if (call := self._call) and not call.done():
             logger.info("%s is closing, and waits for its run", self._description)
-            await _timers.wait([call], timeout=self._shutdown_timeout)
+            async with self._child_task(self._warn_of_slow_close()):
+                await _timers.wait([call], timeout=self._shutdown_timeout)
             await self._stop_function(call)
         await _timers.wait([turn], timeout=self._kv.timeout)
         turn.cancel()
@@ -508,6 +510,14 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
                 claim,
                 (self._now() - claim.started_at).total_seconds(),
             )
+
+    async def _warn_of_slow_close(self) -> None:
+        await _timers.sleep(_SLOW_CLOSE_WARNING_S)
+        logger.warning(
+            "%s cannot close until its run has finished; to limit the wait, set "
+            "`shutdown_timeout`, or `--shutdown-timeout` for `dkvctl cron`",
+            self._description,
+        )
 
     async def _warn_of_other_holder(self, holder: Item) -> None:
         """Keep warning if the lock's holder has claimed no run, as when a job is run by hand."""
