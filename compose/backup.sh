@@ -9,6 +9,8 @@
 # dkv-backup activate                       Switch the stopped nodes to the staged data.
 set -eu
 staged=/nodes/n1/staged
+# Compose passes an unset variable as an empty one, which dkvctl would take for a lost key.
+[ -n "${DKV_BACKUP_RECIPIENT:-}" ] || unset DKV_BACKUP_RECIPIENT
 
 fail() {
     echo "Error: $*" >&2

@@ -1,5 +1,6 @@
 """The options that `dkvctl backup`, `dkvctl snapshot`, `dkv restore` and `dkv local` share."""
 
+import os
 import re
 import shlex
 import sys
@@ -231,6 +232,11 @@ def _check_encryption_is_optional(url: str) -> None:
         raise click.UsageError(
             "a backup in a bucket needs a recipient; create a key with `dkvctl backup keygen "
             "FILE` and pass --recipient (DKV_BACKUP_RECIPIENT), or pass --no-encryption"
+        )
+    if os.environ.get("DKV_BACKUP_RECIPIENT") == "":  # As after `$(cat missing.pub)`.
+        raise click.UsageError(
+            "the environment variable DKV_BACKUP_RECIPIENT is empty; set it to a public key, or "
+            "pass --no-encryption"
         )
     if has_encrypted_snapshots(location):
         raise click.UsageError(

@@ -36,3 +36,10 @@ def test_bucket_needs_either_recipients_or_an_opt_out() -> None:
         resolve_recipients("s3://b", keys, [], True)
     with pytest.raises(Misconfigured, match="invalid recipient"):
         resolve_recipients("directory", [""], [], False)
+
+
+def test_empty_variable_does_not_turn_encryption_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DKV_BACKUP_RECIPIENT", "")
+    with pytest.raises(click.UsageError, match="DKV_BACKUP_RECIPIENT is empty"):
+        resolve_recipients("directory", [], [], False)
+    assert resolve_recipients("directory", [], [], True) == ()
