@@ -82,7 +82,7 @@ class Settings(NamedTuple):
         """
         addresses = (*member_addresses, *map(str, self.advertised.values()))
         hosts = {address.rpartition(":")[0] for address in addresses if address}
-        if hosts - {_LOOPBACK}:
+        if hosts - {_LOOPBACK, "localhost"}:
             return self
         peer = Address(_LOOPBACK, self.listen_peer.port)
         client = Address(_LOOPBACK, self.listen_client.port)

@@ -41,7 +41,8 @@ def find_hosts(shell: Shell, peer_port: int, client_port: int, *args: str) -> li
         ("", ["127.0.0.1"] * 2, ["127.0.0.1"] * 2),
         ("--listen-all-interfaces", ["", ""], ["127.0.0.1"] * 2),
         ("--listen-client-address=:{client}", ["", "127.0.0.1"], ["127.0.0.1"] * 2),
-        ("--initial-cluster=n1=localhost", ["", ""], ["", ""]),
+        ("--initial-cluster=n1=127.0.0.2", ["", ""], ["", ""]),
+        ("--initial-cluster=n1=localhost", ["127.0.0.1"] * 2, ["127.0.0.1"] * 2),
     ],
 )
 def test_insecure_node_listens_on_loopback_unless_a_member_has_another_address(
