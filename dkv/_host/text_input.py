@@ -43,7 +43,7 @@ def read_lines(stream: IO[bytes], name: str, max_line_bytes: int) -> Iterator[st
             raise FileError(
                 f"line {number} of {name} is too long: the limit is {max_line_bytes:,} bytes"
             )
-        yield decode_text(line, name, first_line=number).rstrip("\r\n")
+        yield decode_text(line, name, first_line=number).removesuffix("\n").removesuffix("\r")
 
 
 def decode_text(data: bytes, name: str, *, first_line: int = 1) -> str:
