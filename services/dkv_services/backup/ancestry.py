@@ -27,7 +27,7 @@ from dkv_services.backup.restore_point import (
 )
 
 
-class Relation(Enum):
+class Kinship(Enum):
     """Whether two timelines have a part of their history in common."""
 
     RELATED = auto()
@@ -47,7 +47,7 @@ def choose_timeline(
     """
     selected = select_timeline(timelines, abbreviation, target)
     if not abbreviation and any(
-        find_relation(repository, selected, item) is not Relation.RELATED for item in timelines
+        find_relation(repository, selected, item) is not Kinship.RELATED for item in timelines
     ):
         raise BackupError(
             "the repository has clusters that may be unrelated; choose one with --timeline:"
@@ -63,29 +63,29 @@ def find_unrelated(
     return [
         item
         for item in timelines
-        if item.may_follow(source) and find_relation(repository, source, item) is Relation.UNRELATED
+        if item.may_follow(source) and find_relation(repository, source, item) is Kinship.UNRELATED
     ]
 
 
-def find_relation(repository: Repository, first: Timeline, second: Timeline) -> Relation:
+def find_relation(repository: Repository, first: Timeline, second: Timeline) -> Kinship:
     """Compare the newest states of two timelines. Usually, only their first versions are read."""
     if first.cluster == second.cluster:
-        return Relation.RELATED
+        return Kinship.RELATED
     first_chain = _newest_chain(first)
     second_chain = _newest_chain(second)
     if first_chain is None or second_chain is None:
-        return Relation.UNKNOWN
+        return Kinship.UNKNOWN
     try:
         return _compare(repository.streaming(), first_chain, second_chain)
     except IdentityError:
         # It may be another cluster's key, or one that was rotated since a restore.
-        return Relation.UNKNOWN if _has_jumped(first, second) else Relation.UNRELATED
+        return Kinship.UNKNOWN if _has_jumped(first, second) else Kinship.UNRELATED
     except ObsoleteBackupError:
-        return Relation.RELATED  # An upgrade from such a version leaves its timeline behind.
+        return Kinship.RELATED  # An upgrade from such a version leaves its timeline behind.
     except StorageUnreachableError:
         raise
     except (ObjectError, StorageError):  # A bucket may have archived a base.
-        return Relation.UNKNOWN
+        return Kinship.UNKNOWN
 
 
 def _newest_chain(timeline: Timeline) -> Chain | None:
@@ -97,11 +97,11 @@ def _has_jumped(first: Timeline | Chain, second: Timeline | Chain) -> bool:
     return max(first.revision, second.revision) >= FIXED_JUMP
 
 
-def _compare(repository: Repository, first: Chain, second: Chain) -> Relation:
+def _compare(repository: Repository, first: Chain, second: Chain) -> Kinship:
     first_gaps = _read_gaps(repository, first)
     second_gaps = _read_gaps(repository, second)
     if first_gaps & second_gaps:
-        return Relation.RELATED
+        return Kinship.RELATED
     last_revision = min(first.revision, second.revision)
     with (
         closing(_read_until(repository, first, last_revision)) as ours,
@@ -109,13 +109,13 @@ def _compare(repository: Repository, first: Chain, second: Chain) -> Relation:
     ):
         oldest = [*islice(ours, 1), *islice(theirs, 1)]
         if len(oldest) == 2 and _overlap(chain(oldest[:1], ours), chain(oldest[1:], theirs)):
-            return Relation.RELATED
+            return Kinship.RELATED
     gaps = first_gaps | second_gaps
     if not gaps and not _has_jumped(first, second):
-        return Relation.UNRELATED
+        return Kinship.UNRELATED
     # After a restore, compaction may have removed all that one of them had from before it.
     older = [item for item in oldest if all(item.revision < gap.first for gap in gaps)]
-    return Relation.UNRELATED if len(older) == 2 else Relation.UNKNOWN
+    return Kinship.UNRELATED if len(older) == 2 else Kinship.UNKNOWN
 
 
 def _overlap(first: Iterator[Version], second: Iterator[Version]) -> bool:

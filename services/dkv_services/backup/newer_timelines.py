@@ -11,7 +11,7 @@ have the newer writes. Clocks may have been wrong, so they can only stop a resto
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import NamedTuple
 
-from dkv_services.backup.ancestry import Relation, find_relation
+from dkv_services.backup.ancestry import Kinship, find_relation
 from dkv_services.backup.catalog import Timeline, find_timelines
 from dkv_services.backup.file_format import BackupError
 from dkv_services.backup.forks import FORK_PROBLEM, describe_branches
@@ -128,7 +128,7 @@ def require_single_timeline(repository: Repository, timelines: Sequence[Timeline
         if any(item.ran_beside(newest) for item in timelines):
             problem = "ran side by side, as in a drill"
         elif any(
-            find_relation(repository, newest, item) is Relation.UNRELATED for item in timelines
+            find_relation(repository, newest, item) is Kinship.UNRELATED for item in timelines
         ):
             problem = "are unrelated"
         if problem:

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 
-class _Batch(NamedTuple):
+class _RequestBatch(NamedTuple):
     number: int
     ended: asyncio.Event
 
@@ -31,13 +31,13 @@ class WatchOrder:
     __slots__ = ("_batches", "_last_number")
 
     def __init__(self) -> None:
-        self._batches: dict[str, OrderedDict[int, _Batch]] = {}  # By user, oldest first.
+        self._batches: dict[str, OrderedDict[int, _RequestBatch]] = {}  # By user, oldest first.
         self._last_number = 0
 
     def begin_batch(self, user: str) -> int:
         """Hold back the user's next writes, and return a number for `end_batch`."""
         self._last_number += 1
-        batch = _Batch(self._last_number, asyncio.Event())
+        batch = _RequestBatch(self._last_number, asyncio.Event())
         self._batches.setdefault(user, OrderedDict())[batch.number] = batch
         return batch.number
 

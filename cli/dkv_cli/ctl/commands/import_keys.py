@@ -14,7 +14,7 @@ from dkv_cli.parameter_types import BYTES, FILE_OR_DIRECTORY
 from dkv_cli.progress import ProgressBar
 from dkv_services.admin.import_export.importer import Importer
 from dkv_services.admin.import_export.json_entries import Base64Fields
-from dkv_services.admin.import_export.source import Source
+from dkv_services.admin.import_export.source import ImportSource
 from dkv_services.admin.import_export.source_items import KeyMapping
 from dkv_services.formatting.text import format_count, join_sentences
 
@@ -93,7 +93,7 @@ def import_keys(
     """
     if base64 and path.is_dir():
         raise click.UsageError("--base64 applies to a JSON file, not to a directory")
-    source = Source(
+    source = ImportSource(
         path,
         _choose_mapping(prefix, replace_prefix, nest, raw_prefix),
         include_hidden=hidden,

@@ -1,4 +1,4 @@
-"""Write the keys of a `Source` to a cluster.
+"""Write the keys of a `ImportSource` to a cluster.
 
 Inputs that cannot be imported are reported and skipped. A key with a lease is never overwritten.
 An import is not atomic, but it is safe to repeat.
@@ -18,7 +18,7 @@ from dkv._limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH, MIB
 from dkv.client import AsyncClient, Do, If, Invalid, RequestError, Uncertain
 from dkv_services.admin.import_export.progress import ProgressReporter
 from dkv_services.admin.import_export.read_ahead import ReadAhead
-from dkv_services.admin.import_export.source import Source
+from dkv_services.admin.import_export.source import ImportSource
 from dkv_services.admin.import_export.source_items import (
     KeyValue,
     LeasedKey,
@@ -77,7 +77,7 @@ class Importer:
         self._progress = progress
         self._dry_run = dry_run
         self._if_absent = if_absent
-        self._source: Source | None = None
+        self._source: ImportSource | None = None
         self._skipped_by_group: Counter[str] = Counter()
         self._keys_in_flight: set[bytes] = set()
         self._bytes_in_flight = 0
@@ -89,7 +89,7 @@ class Importer:
         """The number of keys that were written, or would be in a dry run."""
         return self.put_count - self.unchanged_count
 
-    async def run(self, client_options: dict[str, Any], source: Source) -> None:
+    async def run(self, client_options: dict[str, Any], source: ImportSource) -> None:
         """Import all keys from a source. Failed writes are recorded in the attributes.
 
         Args:

@@ -25,7 +25,7 @@ _NO_FILES_REASON = "the directory contains no files"
 _ONLY_HIDDEN_REASON = "the directory contains no visible files, and hidden ones need --hidden"
 
 
-class Source:
+class ImportSource:
     """Reads the keys to import. It knows nothing of the cluster but its size limits.
 
     Args:

@@ -9,7 +9,7 @@ from dkv._protocol.access import Revocation
 from dkv_actors.core.kv.access import Access, unpack_access
 from dkv_actors.core.kv.revision_gaps import FIXED_JUMP, Gap
 from dkv_cli.ctl.main import cli
-from dkv_services.backup.ancestry import Relation, find_relation
+from dkv_services.backup.ancestry import Kinship, find_relation
 from dkv_services.backup.directory_store import DirectoryStore
 from dkv_services.backup.encryption import AgeIdentity
 from dkv_services.backup.file_format import BackupError
@@ -113,14 +113,14 @@ def test_common_gap_relates_clusters_whose_keys_have_all_changed() -> None:
     add_cluster(b"first", is_restored=True, keeps_first_key=False)
     add_cluster(b"first", is_restored=True, cluster="cc" * 16, later_key=b"other")
     repository = Repository(DirectoryStore(Path()))
-    assert find_relation(repository, *repository.timelines()[1:]) is Relation.RELATED
+    assert find_relation(repository, *repository.timelines()[1:]) is Kinship.RELATED
 
 
 @pytest.mark.parametrize(
-    ("is_restored", "expected"), [(False, Relation.UNRELATED), (True, Relation.UNKNOWN)]
+    ("is_restored", "expected"), [(False, Kinship.UNRELATED), (True, Kinship.UNKNOWN)]
 )
 def test_cluster_with_another_key_may_be_related_only_if_it_was_restored(
-    is_restored: bool, expected: Relation
+    is_restored: bool, expected: Kinship
 ) -> None:
     pytest.importorskip("pyrage")
     add_cluster(b"first", is_restored=is_restored, recipients=(AgeIdentity.generate().recipient,))
