@@ -203,7 +203,7 @@ RULES: dict[Code, Rule] = {
         "later",
         "write rejected because a node's disk is full or nearly full",
         "run `dkvctl status` to find the node, then free up space, enlarge its disk, or discard "
-        "history with `dkvctl compact`. Writes resume automatically",
+        "history with `dkvctl compact --keep N`. Writes resume automatically",
     ),
     Code.QUOTA_EXCEEDED: Rule(
         "later",

@@ -759,7 +759,7 @@ class AsyncMethods(ABC):
 
         Args:
             revision: Delete the history before this revision.
-            keep: Instead, keep this many of the newest revisions. Default: 0.
+            keep: Instead, keep this many of the newest revisions. 0 discards all history.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
@@ -767,6 +767,7 @@ class AsyncMethods(ABC):
 
         Raises:
             Denied: The client is not an admin.
+            TypeError: Neither `revision` nor `keep` is given.
         """
         return await self._call(calls.compact(revision, keep), timeout)
 

@@ -738,7 +738,7 @@ class SyncMethods(ABC):
 
         Args:
             revision: Delete the history before this revision.
-            keep: Instead, keep this many of the newest revisions. Default: 0.
+            keep: Instead, keep this many of the newest revisions. 0 discards all history.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
@@ -746,6 +746,7 @@ class SyncMethods(ABC):
 
         Raises:
             Denied: The client is not an admin.
+            TypeError: Neither `revision` nor `keep` is given.
         """
         return self._call(calls.compact(revision, keep), timeout)
 

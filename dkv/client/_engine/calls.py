@@ -350,9 +350,9 @@ def delete_range(start: Key, end: Key) -> ops.DeleteRange:
 
 def compact(revision: int, keep: int) -> CallSpec[int]:
     """Build a compaction up to `revision`, or of all but the last `keep` revisions."""
-    if None in (revision, keep):
+    if None in (revision, keep) or revision is keep is OMITTED:
         raise TypeError(
-            "`revision` and `keep` must not be None; omit the one that you do not use, or pass "
+            "`compact` needs a number as `revision` or as `keep`; omit the other, and pass "
             "keep=0 to discard all history"
         )
     op = ops.Compact(None if revision is OMITTED else revision, None if keep is OMITTED else keep)

@@ -89,7 +89,7 @@ async def _compact_periodically(workload: Workload) -> None:
     while True:
         await asyncio.sleep(workload.rng.uniform(0.2, 1.5))
         with suppress(*OUTAGE_ERRORS):
-            await workload.operator.kv.compact()
+            await workload.operator.kv.compact(keep=0)
 
 
 def _kill_leader(world: World) -> str:

@@ -177,7 +177,7 @@ def check_compaction_is_no_evidence(seed: int) -> None:
         observed = _ObservedCache(cluster.anna)
         cluster.anna.partition()
         cluster.put("config/a", 3)
-        cluster.ben.run(cluster.ben.kv.compact())
+        cluster.ben.run(cluster.ben.kv.compact(keep=0))
         cluster.world.run(2 * SECOND)
         cluster.restart()
         cluster.anna.heal()

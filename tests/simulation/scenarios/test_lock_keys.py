@@ -80,7 +80,7 @@ def test_lost_fence_stays_invalid_when_key_is_reattached(
     scenario.ben.run(scenario.bens_campaign)
     scenario.execute(Do.put(key, "x", lease=lease), Do.put("later", ""), Do.put("later", ""))
     if is_compacted:
-        scenario.olga.run(scenario.olga.kv.compact())
+        scenario.olga.run(scenario.olga.kv.compact(keep=0))
     assert scenario.is_fence_valid(scenario.annas_fence) is False
     assert scenario.is_fence_valid(scenario.bens_campaign.result().held) is True
     scenario.anna.heal()
@@ -125,7 +125,7 @@ def test_proclaiming_leader_survives_compaction(scenario: Scenario) -> None:
         permit = scenario.anna.run(election.campaign("anna"))
         end_us = scenario.world.now_us + after_us
         scenario.execute(*[Do.put("later", "")] * 3)
-        scenario.olga.run(scenario.olga.kv.compact())
+        scenario.olga.run(scenario.olga.kv.compact(keep=0))
         scenario.world.run(end_us - scenario.world.now_us)
         for task in [scenario.anna.start(proclaim()) for _ in range(2)]:
             scenario.anna.run(task)

@@ -36,7 +36,7 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Callable[[], Client]]:
 
         kv = create_client()
         kv.delete_prefix("")
-        kv.compact()
+        kv.compact(keep=0)
         yield create_client
 
 

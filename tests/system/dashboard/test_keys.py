@@ -198,7 +198,7 @@ def test_any_two_versions_are_compared(page: Page, kv: Client) -> None:
         "… \n  line 3\n  line 4\n  line 5\n- line 6\n+ <b>20\n"
         "  line 7\n  line 8\n- line 9\n  line 10\n  line 11\n",
     )
-    kv.compact()
+    kv.compact(keep=0)
     page.reload()
     expect(page.locator("#key-error")).to_contain_text("compacted")
     expect(page.locator("#key-value")).to_contain_text("<b>20")

@@ -95,7 +95,7 @@ def test_concurrent_deletes_leave_room_to_restart_and_compact(cluster: Cluster, 
     cluster.kill("n1")
     cluster.serve()
     with cluster.client() as kv:
-        kv.compact()
+        kv.compact(keep=0)
         assert kv.count("") < 250 * len(prefixes)
 
 
@@ -113,7 +113,7 @@ def test_large_compaction_frees_a_low_disk(cluster: Cluster, disk: Disk) -> None
     state_db = disk.data / "state.db"
     size = state_db.stat().st_size
     with cluster.client() as kv:
-        kv.compact()
+        kv.compact(keep=0)
     wait_until(lambda: state_db.stat().st_size < size, "the database shrinks")
 
 

@@ -31,7 +31,7 @@ def test_compaction_deletes_history_keeps_keys_and_survives_a_restart(tmp_path: 
             assert (
                 json.loads(cluster.ctl("compact --dry-run --output=json"))["compact_revision"] == 0
             )
-            cluster.ctl("compact")
+            cluster.ctl("compact --keep 0")
             wait_until(lambda: is_compaction_done(kv), "the history is deleted")
             with pytest.raises(Rejected) as exc_info:
                 kv.page(limit=5, token=first_page.token)

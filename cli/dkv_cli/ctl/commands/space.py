@@ -29,13 +29,15 @@ _COLUMNS = ("prefix", "keys", "live", "quota_used", "history")
 def compact(
     global_options: GlobalOptions, revision: int | None, keep: int | None, dry_run: bool
 ) -> None:
-    """Discard key history before REVISION (default: the current revision).
+    """Discard key history before REVISION, or all but the last --keep revisions.
 
     Current keys and values are kept, and space is reclaimed in the background. Reads at earlier
     revisions then fail with the error `compacted`, including lists and backups already in progress.
     """
     if revision is not None and keep is not None:
         raise click.UsageError("REVISION cannot be used with --keep")
+    if revision is None and keep is None and not dry_run:
+        raise click.UsageError("give a REVISION or --keep; --keep 0 discards all history")
     with global_options.client() as client:
         if dry_run:
             _print_compaction_preview(global_options.output_format, client.status(), revision, keep)

@@ -540,3 +540,11 @@ def test_failure_after_creating_a_user_is_a_partial_success(ctl: Ctl, line: str)
     error = Unavailable(Code.NO_LEADER, "no leader")
     with patch.object(type(ctl.kv.access), "assign", side_effect=error):
         assert "failed after creating user app" in ctl.run(f"access {line}", Exit.FAILED).stderr
+
+
+def test_compaction_needs_to_be_told_how_much(ctl: Ctl) -> None:
+    first = ctl.kv.put("k", "1").mod_revision
+    ctl.kv.put("k", "2")
+    assert "--keep 0 discards all history" in ctl.run("compact", Exit.USAGE).stderr
+    assert ctl.kv.get("k", revision=first).text == "1"
+    assert ctl.json("compact --keep 0") == {"compact_revision": first + 1}

@@ -16,13 +16,15 @@ from dkv.client._engine.core import Engine
 from dkv.testing import MemoryCluster
 
 TIMEOUT_S = 77
-# A value for each required parameter, and for `read`, without which no grant is sent.
+# A value for each required parameter, and for the optional ones without which a call is refused.
+NEEDED = {("grant", "read"), ("delete_range", "end"), ("compact", "revision")}
 ARGUMENTS = {
-    **dict.fromkeys(("key", "prefix", "start", "name", "user", "read"), "k"),
+    **dict.fromkeys(("key", "start", "name", "user", "read"), "k"),
     "end": "l",
     **dict.fromkeys(("revision", "first", "lease", "serial", "until"), 1),
     "value": "1",
-    "to": "other",
+    "prefix": "k/",
+    "to": "other/",
     "change": lambda value: value,
     "ttl": 60,
     "on": False,
@@ -66,7 +68,8 @@ def call_with_timeout(method: Any) -> Any:
     arguments = {
         name: ARGUMENTS[name]
         for name, parameter in inspect.signature(method).parameters.items()
-        if name in ARGUMENTS and (parameter.default is parameter.empty or name == "read")
+        if name in ARGUMENTS
+        and (parameter.default is parameter.empty or (method.__name__, name) in NEEDED)
     }
     return method(**arguments, timeout=TIMEOUT_S)
 

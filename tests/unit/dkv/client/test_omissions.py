@@ -23,6 +23,7 @@ _CLIENT_CALLS: list[tuple[Call, str]] = [
     (lambda kv: kv.txn(then=[Do.delete_range("a")]), _END),
     (lambda kv: kv.update("k", lambda _old: None), "dkv.DELETE to delete the key"),
     (lambda kv: kv.access.remove("web", None), "omit it to remove all prefixes"),
+    (lambda kv: kv.compact(), "pass keep=0 to discard all history"),
     (lambda kv: kv.compact(None), "pass keep=0 to discard all history"),
     (lambda kv: kv.compact(keep=None), "pass keep=0 to discard all history"),
 ]

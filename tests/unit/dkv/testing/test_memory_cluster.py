@@ -101,7 +101,7 @@ def test_grants_add_to_the_role_of_a_certificate(memory: MemoryCluster) -> None:
     with pytest.raises(Denied):
         viewer.put("own/k", "w")
     with pytest.raises(Denied, match="admin"):
-        web.compact()
+        web.compact(keep=0)
     memory.client(name="boss", role="admin").access.grant("team:viewer", write="own/")
     viewer.put("own/k", "w")
     assert viewer.get("k").author == "web"

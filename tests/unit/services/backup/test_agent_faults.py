@@ -105,7 +105,7 @@ def test_two_failing_agents_keep_the_history_restorable(seed: int) -> None:
             for _ in range(rng.randrange(3)):
                 run.put(b"key%d" % rng.randrange(5))
             if rng.random() < 0.05:
-                harness.kv.compact()
+                harness.kv.compact(keep=0)
             if rng.random() < 0.2:
                 harness.kv.execute(toggle_op(not harness.kv.access.rules().roles))
             run.step(rng.randrange(2), runs_jobs=rng.random() < 0.5)
@@ -130,7 +130,7 @@ def run_with_fault(call_number: int, fault: BaseException) -> list[str]:
             run.put(b"a")
             run.put(b"b")
             if turn == 1:
-                harness.kv.compact()
+                harness.kv.compact(keep=0)
                 harness.kv.execute(toggle_op(True))
             run.step(0)
             assert all(

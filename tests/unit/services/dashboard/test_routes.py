@@ -225,7 +225,7 @@ def test_oldest_version_can_be_read_and_restored_after_compaction() -> None:
         token = {"X-Dkv-Token": dashboard.auth.csrf_token}
         await kv.put("k", "kept")
         await kv.put("another", "v")
-        await kv.compact()
+        await kv.compact(keep=0)
         await kv.put("k", "a mistake")
         history = await (await dashboard.get("/api/history?key=aw==")).json()
         assert [version["revision"] for version in history["versions"]] == [5, 3]

@@ -160,7 +160,7 @@ def test_tree_follows_puts_and_deletes(cluster: MemoryCluster, permissions: dict
                 await admin.put("a/deep/k", "v")
                 await wait_for_rows(tree, b"a/", b"b")
                 await admin.delete("a/deep/k")
-                await admin.compact()
+                await admin.compact(keep=0)
                 await wait_for_rows(tree, b"b")
                 refresh_task.cancel()
 
