@@ -11,7 +11,7 @@ part of a log entry.
 
     1        Every log before BOOTSTRAPPED, the entry that completes the cluster's bootstrap.
     2 to 5   Releases up to 1.0.0rc1, whose data directories and peers are refused.
-    6        dkv 1.0 to 1.4.
+    6        dkv 1.0 to 2.0.
 
 A released level never changes. `tests/storage/golden` lists what each level contains, and has files
 that were written at it.

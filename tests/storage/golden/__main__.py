@@ -17,7 +17,14 @@ from typing import Any
 from packaging.version import Version
 
 from dkv import __version__
-from tests.storage.golden import levels, log, peer_messages, sample_node, sample_repository
+from tests.storage.golden import (
+    levels,
+    log,
+    peer_messages,
+    sample_node,
+    sample_repository,
+    sample_user_files,
+)
 from tests.support.compatibility.releases import CURRENT, RELEASES, is_released
 from tests.support.host.isolation import isolated
 
@@ -62,6 +69,9 @@ def _record_node_files(directory: Path) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         contents = sample_repository.record_repository(Path(scratch), directory)
     _write_json(directory / "repository.json", contents)
+    script = [sys.executable, "-P", sample_user_files.__file__, directory, *sample_user_files.PARTS]
+    if (result := subprocess.run(script, capture_output=True, text=True)).returncode:
+        sys.exit(result.stderr)
 
 
 def _write_json(file: Path, content: Any) -> None:

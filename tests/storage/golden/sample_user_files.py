@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from dkv import Client, recipes
+from dkv import Client, __version__, recipes
 
 PASSPHRASE = "sample passphrase"
 LONGEST = "--days=3650"
@@ -26,8 +26,16 @@ DAY_S = 86_400
 
 
 def dkvctl(*arguments: str, stdin: str = "") -> None:
+    """Run a command without a terminal, so that it reads a passphrase from `stdin`."""
     command = [sys.executable, "-m", "dkv_cli.ctl.main", *arguments]
-    subprocess.run(command, input=stdin, text=True, check=True, stdout=subprocess.DEVNULL)
+    subprocess.run(
+        command,
+        input=stdin,
+        text=True,
+        check=True,
+        stdout=subprocess.DEVNULL,
+        start_new_session=True,
+    )
 
 
 def record_credentials(output: Path) -> None:
@@ -85,7 +93,8 @@ def record_schedules(output: Path) -> None:
                 wait_for(lambda: word in kv.get(name).text)
 
         run_until("jobs/new", "since", print, cron="0 2 * * *", timezone="Europe/Berlin")
-        run_until("jobs/succeeded", '"succeeded"', bool, cron="*/2 * * * * *")
+        option = {} if __version__.startswith("1.") else {"seconds_first": True}
+        run_until("jobs/succeeded", '"succeeded"', bool, cron="*/2 * * * * *", **option)
         run_until("jobs/failed", '"failed"', int, every=2)
         run_until("jobs/skipped", '"succeeded"', bool, every=1)
         time.sleep(3)
