@@ -24,3 +24,17 @@ def find_documents() -> Iterator[Path]:
 @cache
 def parse(path: Path) -> list[Token]:
     return MARKDOWN.parse(path.read_text())
+
+
+def blocks_under(heading: str, page: str) -> list[Token]:
+    """Return the code blocks between this heading of a page and the next."""
+    tokens = parse(ROOT / page)
+    blocks = []
+    current_heading = ""
+    for index, token in enumerate(tokens):
+        if token.type == "heading_open":
+            current_heading = tokens[index + 1].content
+        elif token.type == "fence" and current_heading == heading:
+            blocks.append(token)
+    assert blocks, f"{page} has no examples under {heading}"
+    return blocks

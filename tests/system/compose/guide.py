@@ -7,7 +7,7 @@ from pathlib import Path
 
 from markdown_it.token import Token
 
-from tests.support.project.markdown import ROOT, parse
+from tests.support.project.markdown import ROOT, blocks_under
 
 GUIDE = "docs/operations/compose.md"
 _SOURCE_FILES = ("Makefile", ".dockerignore", "pyproject.toml", "README.md", "LICENSE")
@@ -48,16 +48,7 @@ def _reset_settings(directory: Path) -> None:
 
 def read_blocks(heading: str, page: str = GUIDE) -> list[Token]:
     """Return the code blocks between this heading and the next."""
-    tokens = parse(ROOT / page)
-    blocks = []
-    current_heading = ""
-    for index, token in enumerate(tokens):
-        if token.type == "heading_open":
-            current_heading = tokens[index + 1].content
-        elif token.type == "fence" and current_heading == heading:
-            blocks.append(token)
-    assert blocks, f"{page} has no examples under {heading}"
-    return blocks
+    return blocks_under(heading, page)
 
 
 def run_block(block: Token, shell: Shell) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 
 from tests.support.external.external_commands import RETRY_TIMEOUT_S, eventually
 from tests.support.kubernetes.cluster import Cluster
+from tests.support.project.markdown import blocks_under
 from tests.support.workload.process import (
     PYTHON_ARGUMENTS,
     SOURCE_PATHS,
@@ -19,7 +20,6 @@ from tests.support.workload.process import (
     WorkloadProcess,
     workload_in,
 )
-from tests.system.compose.guide import read_blocks
 
 INITIAL_MEMBERS = ("dkv-0", "dkv-1", "dkv-2")
 # Chart values for ids like those that OpenShift assigns: an unnamed user in the root group.
@@ -78,7 +78,7 @@ class Namespace:
     def follow(self, heading: str) -> None:
         """Run the commands in a section of docs/kubernetes.md."""
         alias = f'kubectl() {{ command kubectl --namespace {self.name} "$@"; }}'
-        for block in read_blocks(heading, "docs/kubernetes.md"):
+        for block in blocks_under(heading, "docs/kubernetes.md"):
             self.cluster.run("sh", "-ec", f"{alias}\n{block.content}", cwd=self.directory)
 
     def ctl_outside(self, *args: str) -> str:
