@@ -17,7 +17,7 @@ from dkv_actors.core.kv.version import Version
 from dkv_services.backup.catalog import Chain, Timeline
 from dkv_services.backup.chain import read_versions
 from dkv_services.backup.file_format import BackupError, ObsoleteBackupError
-from dkv_services.backup.object_store import StorageError, StorageUnreachableError
+from dkv_services.backup.object_store import StorageError
 from dkv_services.backup.repository import IdentityError, ObjectError, Repository
 from dkv_services.backup.restore_point import (
     RestorePlan,
@@ -75,16 +75,14 @@ def find_relation(repository: Repository, first: Timeline, second: Timeline) -> 
     second_chain = _newest_chain(second)
     if first_chain is None or second_chain is None:
         return Kinship.UNKNOWN
+    by_names = Kinship.UNKNOWN if _may_be_consecutive(first, second) else Kinship.UNRELATED
     try:
-        return _compare(repository.streaming(), first_chain, second_chain)
+        return _compare(repository.streaming(), first_chain, second_chain) or by_names
     except IdentityError:
-        # It may be another cluster's key, or one that was rotated since a restore.
-        return Kinship.UNKNOWN if _has_jumped(first, second) else Kinship.UNRELATED
+        return by_names  # It may be another cluster's key, or one that was rotated since a restore.
     except ObsoleteBackupError:
         return Kinship.RELATED  # An upgrade from such a version leaves its timeline behind.
-    except StorageUnreachableError:
-        raise
-    except (ObjectError, StorageError):  # A bucket may have archived a base.
+    except (ObjectError, StorageError):  # A bucket may have archived or lost a base.
         return Kinship.UNKNOWN
 
 
@@ -92,12 +90,17 @@ def _newest_chain(timeline: Timeline) -> Chain | None:
     return timeline.chain_to(timeline.ranges[-1].last_revision) if timeline.ranges else None
 
 
-def _has_jumped(first: Timeline | Chain, second: Timeline | Chain) -> bool:
-    """Return whether the revisions of either are as high as only a restore makes them."""
-    return max(first.revision, second.revision) >= FIXED_JUMP
+def _may_be_consecutive(first: Timeline, second: Timeline) -> bool:
+    """Return whether a restore could have led from the revisions of one to those of the other.
+
+    It either jumps, or, with `--keep-revision`, continues where the earlier cluster has ended.
+    """
+    earlier, later = sorted((first, second), key=attrgetter("revision"))
+    return later.revision >= FIXED_JUMP or later.objects[0].revision >= earlier.revision
 
 
-def _compare(repository: Repository, first: Chain, second: Chain) -> Kinship:
+def _compare(repository: Repository, first: Chain, second: Chain) -> Kinship | None:
+    """Return what the contents show, or None if they have neither gaps nor revisions to compare."""
     first_gaps = _read_gaps(repository, first)
     second_gaps = _read_gaps(repository, second)
     if first_gaps & second_gaps:
@@ -108,22 +111,24 @@ def _compare(repository: Repository, first: Chain, second: Chain) -> Kinship:
         closing(_read_until(repository, second, last_revision)) as theirs,
     ):
         oldest = [*islice(ours, 1), *islice(theirs, 1)]
-        if len(oldest) == 2 and _overlap(chain(oldest[:1], ours), chain(oldest[1:], theirs)):
-            return Kinship.RELATED
-    gaps = first_gaps | second_gaps
-    if not gaps and not _has_jumped(first, second):
-        return Kinship.UNRELATED
-    # After a restore, compaction may have removed all that one of them had from before it.
-    older = [item for item in oldest if all(item.revision < gap.first for gap in gaps)]
-    return Kinship.UNRELATED if len(older) == 2 else Kinship.UNKNOWN
+        is_comparable = len(oldest) == 2
+        if is_comparable and (
+            kinship := _compare_first_common(chain(oldest[:1], ours), chain(oldest[1:], theirs))
+        ):
+            return kinship
+    if first_gaps or second_gaps:
+        # Both may have written after the restored point, and compacted all that they had in common.
+        return Kinship.UNKNOWN
+    return Kinship.UNRELATED if is_comparable else None
 
 
-def _overlap(first: Iterator[Version], second: Iterator[Version]) -> bool:
-    """Return whether two ordered sequences agree on the first id that both have."""
+def _compare_first_common(first: Iterator[Version], second: Iterator[Version]) -> Kinship | None:
+    """Compare two ordered sequences by the first id that both have, if there is one."""
     for ours, theirs in pairwise(heapq.merge(first, second, key=attrgetter("id"))):
         if ours.id == theirs.id:
-            return (ours.key, ours.timestamp_ms) == (theirs.key, theirs.timestamp_ms)
-    return False
+            is_same = (ours.key, ours.timestamp_ms) == (theirs.key, theirs.timestamp_ms)
+            return Kinship.RELATED if is_same else Kinship.UNRELATED
+    return None
 
 
 def _read_gaps(repository: Repository, objects: Chain) -> set[Gap]:

@@ -1,6 +1,8 @@
 """Restores from a URL that has a cluster's successors, or the backups of an unrelated one."""
 
+from contextlib import AbstractContextManager
 from pathlib import Path
+from typing import IO
 
 import pytest
 from click.testing import CliRunner
@@ -14,6 +16,7 @@ from dkv_services.backup.directory_store import DirectoryStore
 from dkv_services.backup.encryption import AgeIdentity
 from dkv_services.backup.file_format import BackupError
 from dkv_services.backup.newer_timelines import TimelineCheck
+from dkv_services.backup.object_store import StorageBusyError
 from dkv_services.backup.repository import Repository
 from dkv_services.backup.restore_point import RestoreTarget
 from dkv_services.restore.source import Reporter, RestoreSource, VerifiedBackup, open_verified
@@ -32,6 +35,16 @@ def _production(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ScriptedHistory(DirectoryStore(tmp_path)).append_segment()
 
 
+def start_cluster(
+    first_key: bytes = b"first", cluster: str = OTHER, recipients: tuple[str, ...] = ()
+) -> ScriptedHistory:
+    """Return another cluster that has made one write, and has no backup yet."""
+    store = DirectoryStore(Path())
+    history = ScriptedHistory(store, bytes.fromhex(cluster), recipients, first_key)
+    store.delete([history.first_access.name, history.first_base.name])
+    return history
+
+
 def add_cluster(
     first_key: bytes,
     *,
@@ -39,12 +52,9 @@ def add_cluster(
     keeps_first_key: bool = True,
     cluster: str = OTHER,
     later_key: bytes = b"who",
-    recipients: tuple[str, ...] = (),
 ) -> None:
     """Back up another cluster from 50 to 60 seconds. It has revoked a client."""
-    store = DirectoryStore(Path())
-    history = ScriptedHistory(store, bytes.fromhex(cluster), recipients, first_key)
-    store.delete([history.first_access.name, history.first_base.name])
+    history = start_cluster(first_key, cluster)
     if is_restored:
         history.gaps = (Gap(2, FIXED_JUMP),)
         history.revision = FIXED_JUMP
@@ -117,12 +127,62 @@ def test_common_gap_relates_clusters_whose_keys_have_all_changed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("is_restored", "expected"), [(False, Kinship.UNRELATED), (True, Kinship.UNKNOWN)]
+    ("first_revision", "expected"),
+    [(2, Kinship.UNRELATED), (3, Kinship.UNKNOWN), (FIXED_JUMP, Kinship.UNKNOWN)],
 )
-def test_cluster_with_another_key_may_be_related_only_if_it_was_restored(
-    is_restored: bool, expected: Kinship
+def test_cluster_with_another_key_may_be_related_if_it_begins_where_the_other_ends(
+    first_revision: int, expected: Kinship
 ) -> None:
     pytest.importorskip("pyrage")
-    add_cluster(b"first", is_restored=is_restored, recipients=(AgeIdentity.generate().recipient,))
+    history = start_cluster(recipients=(AgeIdentity.generate().recipient,))
+    history.revision = first_revision
+    history.upload_base()
+    history.write(b"a")
+    history.write(b"b")
+    history.upload_segment(after=first_revision)
     repository = Repository(DirectoryStore(Path()))
     assert find_relation(repository, *repository.timelines()) is expected
+
+
+def test_successor_that_kept_the_revision_and_changed_all_keys_is_not_discarded() -> None:
+    history = start_cluster()
+    history.revision = 3
+    history.versions.clear()
+    history.write(b"first", b"k")
+    history.upload_access(Access(revoked=(REVOKED,)).pack())
+    history.upload_base()
+    with pytest.raises(BackupError, match=f"--supersede {OTHER}"):
+        restore([], timeline=PRODUCTION, timeline_check=TimelineCheck())
+    backup = restore([], target=RestoreTarget(revision=3), timeline=PRODUCTION)
+    assert unpack_access(backup.summary.header.access).revoked == (REVOKED,)
+
+
+def test_successor_may_have_changed_just_the_keys_that_its_predecessor_kept() -> None:
+    store = DirectoryStore(Path("compacted"))
+    for cluster, changed in ((PRODUCTION, b"first"), (OTHER, b"second")):
+        history = ScriptedHistory(store, bytes.fromhex(cluster))
+        history.write(b"second")
+        if cluster == OTHER:
+            history.gaps = (Gap(3, FIXED_JUMP),)
+            history.revision = FIXED_JUMP
+        history.write(changed)
+        history.versions = [item for item in history.versions if item in history.latest.values()]
+        history.upload_base()
+    repository = Repository(store)
+    assert find_relation(repository, *repository.timelines()) is Kinship.UNKNOWN
+
+
+def test_base_that_the_bucket_cannot_serve_does_not_block_an_earlier_timeline(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    add_cluster(b"first", is_restored=True)
+    open_read = DirectoryStore.open_read
+
+    def fail_for_base(store: DirectoryStore, name: str) -> AbstractContextManager[IO[bytes]]:
+        if name.startswith(OTHER) and "-snapshot-" in name:
+            raise StorageBusyError("HTTP status 500")
+        return open_read(store, name)
+
+    monkeypatch.setattr(DirectoryStore, "open_read", fail_for_base)
+    backup = restore([], target=RestoreTarget(revision=3), timeline=PRODUCTION)
+    assert unpack_access(backup.summary.header.access).revoked == (REVOKED,)
