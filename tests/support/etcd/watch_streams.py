@@ -13,7 +13,6 @@ from typing import Any
 from dkv._ids import Address
 from dkv._protocol import ops
 from dkv._protocol.txn import TxnBody
-from dkv.client import AsyncClient
 from dkv.client._results import Response
 from dkv.testing import MemoryCluster
 from dkv_services.etcd.budgets import Budgets
@@ -119,9 +118,9 @@ class WatchFixture:
 
     def stream(self, user: str = "", **grants: Any) -> WatchStream:
         # `grants` are the key prefixes that `user` may `read` or `write`.
-        kv: AsyncClient = self.node.kv
+        kv = self.node.kv
         if user:
-            kv = self.cluster.async_client(name=user, **grants)
+            kv = as_port_client(self.cluster.async_client(name=user, **grants))
             self._stack.push_async_callback(kv.close)
         stream = WatchStream(CountingCall(self.node, kv, user, timeout=WAIT_TIMEOUT_S))
         self._stack.push_async_callback(stream.close)

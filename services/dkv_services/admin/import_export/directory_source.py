@@ -44,7 +44,7 @@ class HiddenEntries(NamedTuple):
     first_names: tuple[str, ...] = ()
 
 
-class Entry(NamedTuple):
+class WalkEntry(NamedTuple):
     """A file, directory or link that a walk has reached.
 
     Attributes:
@@ -78,8 +78,8 @@ class DirectoryWalk:
         self._include_hidden = include_hidden
         self._path_count_by_link: Counter[str] = Counter()
 
-    def __iter__(self) -> Iterator[Entry | SkippedItem]:
-        pending = [Entry("", self._root, ())]
+    def __iter__(self) -> Iterator[WalkEntry | SkippedItem]:
+        pending = [WalkEntry("", self._root, ())]
         while pending:
             directory = pending.pop()
             real_path = self.resolve(directory)
@@ -94,14 +94,14 @@ class DirectoryWalk:
             yield from files
             pending += reversed(subdirectories)
 
-    def resolve(self, entry: Entry) -> str | SkippedItem:
+    def resolve(self, entry: WalkEntry) -> str | SkippedItem:
         """Return an entry's real path, or why it is a link that must not be followed."""
         real_path = os.path.realpath(entry.path)
         if real_path != entry.path and (reason := self._why_not_follow(entry, Path(real_path))):
             return _skip(entry, reason)
         return real_path
 
-    def _why_not_follow(self, link: Entry, target: Path) -> str:
+    def _why_not_follow(self, link: WalkEntry, target: Path) -> str:
         if not target.is_relative_to(self._root):
             return "symlink points outside the directory being imported"
         try:
@@ -118,23 +118,25 @@ class DirectoryWalk:
             return "symlink points to a directory that contains it"
         return ""
 
-    def _list(self, directory: Entry, real_path: str) -> tuple[list[Entry], list[Entry]]:
+    def _list(
+        self, directory: WalkEntry, real_path: str
+    ) -> tuple[list[WalkEntry], list[WalkEntry]]:
         """Return the files and the subdirectories. A link counts as what it points to."""
         if real_path != directory.path:
             self._count_link(directory)
         parents = (*directory.parents, real_path)
-        files: list[Entry] = []
-        subdirectories: list[Entry] = []
+        files: list[WalkEntry] = []
+        subdirectories: list[WalkEntry] = []
         for name in sorted(os.listdir(real_path)):
             relative_path = os.path.join(directory.relative_path, name)
-            entry = Entry(relative_path, os.path.join(real_path, name), parents)
+            entry = WalkEntry(relative_path, os.path.join(real_path, name), parents)
             if self._leaves_out(name):
                 self._record_hidden(entry)
             else:  # What cannot be examined counts as a file, whose reader reports the error.
                 (subdirectories if os.path.isdir(entry.path) else files).append(entry)
         return files, subdirectories
 
-    def _count_link(self, link: Entry) -> None:
+    def _count_link(self, link: WalkEntry) -> None:
         self._path_count_by_link[link.path] += 1
         if self._path_count_by_link[link.path] > _MAX_PATHS_PER_LINK:
             raise SourceError(
@@ -145,7 +147,7 @@ class DirectoryWalk:
     def _leaves_out(self, name: str) -> bool:
         return name.startswith(".") and not self._include_hidden
 
-    def _record_hidden(self, entry: Entry) -> None:
+    def _record_hidden(self, entry: WalkEntry) -> None:
         total, names = self.hidden
         if len(names) < _MAX_HIDDEN_NAMES:
             names += (_display(entry.relative_path),)
@@ -171,13 +173,13 @@ def read_directory(
     """
     walk = DirectoryWalk(directory, include_hidden=include_hidden)
     for entry in walk:
-        item = _read_file(walk, entry, mapping, limits) if isinstance(entry, Entry) else entry
+        item = _read_file(walk, entry, mapping, limits) if isinstance(entry, WalkEntry) else entry
         # Each file has to be dealt with by its name, so none is merely counted.
         yield item._replace(group="") if isinstance(item, SkippedItem) else item
 
 
 def _read_file(
-    walk: DirectoryWalk, entry: Entry, mapping: KeyMapping, limits: SizeLimits
+    walk: DirectoryWalk, entry: WalkEntry, mapping: KeyMapping, limits: SizeLimits
 ) -> KeyValue | SkippedItem:
     real_path = walk.resolve(entry)
     if isinstance(real_path, SkippedItem):
@@ -200,7 +202,7 @@ def _read_file(
     return mapping.place(name, key, value, limits)
 
 
-def _skip(entry: Entry, reason: str) -> SkippedItem:
+def _skip(entry: WalkEntry, reason: str) -> SkippedItem:
     return SkippedItem(_display(entry.relative_path or os.curdir), reason)
 
 

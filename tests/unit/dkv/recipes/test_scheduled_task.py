@@ -87,8 +87,12 @@ async def test_name_is_taken_only_while_its_task_is_running(app: Application) ->
 
 @pytest.mark.posix("interrupts a wait with a signal")
 def test_interrupted_close_stops_the_function(
-    cluster: MemoryCluster, caplog: pytest.LogCaptureFixture
+    cluster: MemoryCluster, caplog: pytest.LogCaptureFixture, request: pytest.FixtureRequest
 ) -> None:
+    # A shell starts its background jobs with SIGINT ignored.
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    request.addfinalizer(lambda: signal.signal(signal.SIGINT, handler))
+
     def work(run: ScheduledRun) -> None:
         started.set()
         wait_until(lambda: "is closing" in caplog.text, "the task is being closed")

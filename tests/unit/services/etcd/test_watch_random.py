@@ -203,7 +203,7 @@ async def run_scenario(port: WatchFixture, rng: Random) -> None:
         elif roll < 0.89:
             speeds[reader] = rng.choice((0, 1, 20, 20))
         elif roll < 0.92:
-            await store.compact(keep=0)
+            await store.compact()
         elif roll < 0.96:
             await store.toggle_grant()
         elif not disconnected_steps:
