@@ -108,7 +108,8 @@ class EnvFile:
             raise self._error(
                 number,
                 f"cannot expand the `$` in {name}; write ${{NAME}} or ${{NAME:-default}}, with no "
-                "variable in the default",
+                "variable in the default. For a literal `$`, move the setting to the command line "
+                "or the environment",
             )
 
     def _error(self, number: int, message: str) -> Misconfigured:

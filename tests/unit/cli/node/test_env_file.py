@@ -36,6 +36,12 @@ def file(tmp_path: Path) -> Path:
         ("A=${UNSET}/a\nDKV_DATA_DIR=${A:-b}", "line 2: DKV_DATA_DIR uses the variable UNSET"),
         ("DKV_DATA_DIR=/data/$NODE", "line 1: cannot expand the `$` in DKV_DATA_DIR"),
         ("DKV_DATA_DIR=/data/${NODE:?}", "line 1: cannot expand the `$` in DKV_DATA_DIR"),
+        (
+            "DKV_INITIAL_CLUSTER_TOKEN='pr$od'",
+            "line 1: cannot expand the `$` in DKV_INITIAL_CLUSTER_TOKEN; write ${NAME} or "
+            "${NAME:-default}, with no variable in the default. For a literal `$`, move the "
+            "setting to the command line or the environment",
+        ),
         ("A=a\nDKV_DATA_DIR=${A:-${B}}", "line 2: cannot expand the `$` in DKV_DATA_DIR"),
         ("A=a\nB=${A:-${C:-c}}\nDKV_NAME=${B}", "line 3: cannot expand the `$` in DKV_NAME"),
     ],
