@@ -22,7 +22,8 @@ class PackageTest < Minitest::Test
   gem "install", "--local", "--no-document", "#{HOME}/dkv.gem", chdir: HOME
 
   def start(program, *arguments, &block)
-    IO.popen(INSTALLED, ["ruby", "-e", "$stdout.sync = true", "-e", program, *arguments],
+    environment = INSTALLED.merge("DKVCTL_BUNDLE" => ENV.fetch("DKV_BUNDLE"))
+    IO.popen(environment, ["ruby", "-e", "$stdout.sync = true", "-e", program, *arguments],
              chdir: HOME, &block)
   end
 
