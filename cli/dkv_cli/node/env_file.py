@@ -29,6 +29,7 @@ _DKV_LINE = re.compile(
 )
 _SECOND_ASSIGNMENT = re.compile(r"\s(DKV_\w++)=")
 _UNEXPANDED = re.compile(r"\$[{(A-Za-z_]")
+_SINGLE_QUOTED = re.compile(r"[^=]*+=\s*+'")
 
 
 class EnvFile:
@@ -71,7 +72,7 @@ class EnvFile:
             self.values[name] = self._expand(name, value)
             self.locations[name] = f"{self._name}, line {number}"
             if name.startswith("DKV_"):
-                self._check_value(name, number)
+                self._check_value(name, number, is_quoted=bool(_SINGLE_QUOTED.match(first)))
 
     def _expand(self, name: str, value: str) -> str:
         """Expand a value as a shell would, and record whether it lacks a variable."""
@@ -95,7 +96,7 @@ class EnvFile:
             raise Misconfigured(f"{self._name}: {name} expands to over {_MAX_FILE_BYTES:,} bytes")
         return "".join(parts)
 
-    def _check_value(self, name: str, number: int) -> None:
+    def _check_value(self, name: str, number: int, *, is_quoted: bool) -> None:
         if missing := printable(self._missing.get(name, "")):
             raise self._error(
                 number,
@@ -104,12 +105,12 @@ class EnvFile:
             )
         if match := _SECOND_ASSIGNMENT.search(self.values[name]):
             raise self._error(number, f"{match[1]} is part of {name}; give it a line of its own")
-        if name in DKV_SETTINGS and _UNEXPANDED.search(self.values[name]):
+        is_literal = is_quoted and "${" not in self.values[name]
+        if name in DKV_SETTINGS and not is_literal and _UNEXPANDED.search(self.values[name]):
             raise self._error(
                 number,
                 f"cannot expand the `$` in {name}; write ${{NAME}} or ${{NAME:-default}}, with no "
-                "variable in the default. For a literal `$`, move the setting to the command line "
-                "or the environment",
+                "variable in the default. For a literal `$`, put the value in single quotes",
             )
 
     def _error(self, number: int, message: str) -> Misconfigured:

@@ -37,10 +37,10 @@ def file(tmp_path: Path) -> Path:
         ("DKV_DATA_DIR=/data/$NODE", "line 1: cannot expand the `$` in DKV_DATA_DIR"),
         ("DKV_DATA_DIR=/data/${NODE:?}", "line 1: cannot expand the `$` in DKV_DATA_DIR"),
         (
-            "DKV_INITIAL_CLUSTER_TOKEN='pr$od'",
+            "DKV_INITIAL_CLUSTER_TOKEN=pr$od",
             "line 1: cannot expand the `$` in DKV_INITIAL_CLUSTER_TOKEN; write ${NAME} or "
-            "${NAME:-default}, with no variable in the default. For a literal `$`, move the "
-            "setting to the command line or the environment",
+            "${NAME:-default}, with no variable in the default. For a literal `$`, put the value "
+            "in single quotes",
         ),
         ("A=a\nDKV_DATA_DIR=${A:-${B}}", "line 2: cannot expand the `$` in DKV_DATA_DIR"),
         ("A=a\nB=${A:-${C:-c}}\nDKV_NAME=${B}", "line 3: cannot expand the `$` in DKV_NAME"),
@@ -100,3 +100,8 @@ def test_size_is_limited(file: Path, text: str) -> None:
     file.write_text(text)
     with pytest.raises(Misconfigured, match="1,048,576 bytes"):
         EnvFile(file)
+
+
+def test_single_quotes_keep_a_dollar_sign(tmp_path: Path) -> None:
+    (tmp_path / "env").write_text("DKV_INITIAL_CLUSTER_TOKEN='pr$od'")
+    assert EnvFile(tmp_path / "env").values == {"DKV_INITIAL_CLUSTER_TOKEN": "pr$od"}
