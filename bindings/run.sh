@@ -72,7 +72,6 @@ check_rust_package() (
       "dkv-$version/README.md" \
     && cargo add --quiet dkv --path "dkv-$version" && cargo build --quiet \
     && cd "$CARGO_TARGET_DIR/debug" && sh "$build/../bindings/with_cluster.sh" sh -ec '
-      export DKVCTL_BUNDLE="$DKV_BUNDLE"
       test "$(./readme-1 | xargs)" = "written: true seen: done"
       mkfifo "$0/output"
       ./readme-2 a >"$0/output" &

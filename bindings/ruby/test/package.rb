@@ -22,8 +22,7 @@ class PackageTest < Minitest::Test
   gem "install", "--local", "--no-document", "#{HOME}/dkv.gem", chdir: HOME
 
   def start(program, *arguments, &block)
-    environment = INSTALLED.merge("DKVCTL_BUNDLE" => ENV.fetch("DKV_BUNDLE"))
-    IO.popen(environment, ["ruby", "-e", "$stdout.sync = true", "-e", program, *arguments],
+    IO.popen(INSTALLED, ["ruby", "-e", "$stdout.sync = true", "-e", program, *arguments],
              chdir: HOME, &block)
   end
 
