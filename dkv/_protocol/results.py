@@ -131,10 +131,22 @@ class ListResult(BriefListResult, frozen=True):
 
 
 class HistoryResult(ArrayResult, frozen=True):
-    """One page of a key's versions, newest first. A deletion has no value."""
+    """One page of a key's versions, newest first. A deletion has no value.
+
+    Attributes:
+        versions: The versions.
+        token: Requests the next page.
+        compact_revision: The oldest readable revision, or 0 if nothing is compacted. None if the
+            node is too old to report it.
+        compact_timestamp_ms: The Unix time from which the history is complete: when
+            `compact_revision` was written or, if it changed no key, when the next change was.
+            0 if nothing is compacted, or if no such change exists yet.
+    """
 
     versions: Sequence[Item]
     token: bytes
+    compact_revision: int | None = None
+    compact_timestamp_ms: int = 0
 
 
 class DeleteRangeResult(ArrayResult, frozen=True):

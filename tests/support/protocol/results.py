@@ -13,6 +13,7 @@ _WIRE_TYPES: dict[object, str] = {
     None: "nil",
     bool: "bool",
     int: "int",
+    int | None: "int",
     str: "str",
     bytes: "bin",
     bytes | None: "bin",

@@ -13,9 +13,10 @@ Insertion Policies for High Performance Caching", ISCA 2007).
 from collections import deque
 from itertools import cycle
 
+from dkv._limits import KIB
 from dkv_actors.core.kv.steps import KEYS_PER_STEP, OPERATION_US, Steps, WorkBudget
 from dkv_actors.core.kv.store import Store
-from dkv_actors.core.kv.version import Version, version_bytes
+from dkv_actors.core.kv.version import Version, last_id_in, version_bytes
 
 # The memory for a `Version`, the objects in its fields, and its dictionary slot.
 _ENTRY_OVERHEAD_BYTES = 550
@@ -41,6 +42,7 @@ class VersionCache:
         self._size_bytes = 0
         self._is_full = False
         self._admits_scan = cycle([True] + [False] * (_SCAN_ADMISSION_INTERVAL - 1))
+        self._timestamp_by_revision: dict[int, int] = {}
 
     def get(self, version_id: int) -> Version:
         """Return the version with this id."""
@@ -76,6 +78,19 @@ class VersionCache:
                 break
             versions.append(version)
         return versions
+
+    def first_timestamp_ms(self, revision: int) -> int:
+        """Return the Unix time of the first stored version from a revision on, or 0 if none is.
+
+        The latest answer is kept apart from the versions, whose values may be too large to cache.
+        """
+        if revision not in self._timestamp_by_revision:
+            versions = self._store.scan(last_id_in(revision - 1), 1)
+            if not versions:
+                return 0
+            self._budget.charge(OPERATION_US + version_bytes(versions[0]) // KIB)
+            self._timestamp_by_revision = {revision: versions[0].timestamp_ms}
+        return self._timestamp_by_revision[revision]
 
     def free(self) -> Steps[None]:
         """Release the memory in steps, because freeing it at once would stall the node."""

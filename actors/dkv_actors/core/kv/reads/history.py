@@ -42,7 +42,10 @@ def read_history(state: State, op: ops.History) -> Steps[bytes]:
         if state.budget.spent_us >= yield_at_us:
             yield
             yield_at_us = state.budget.spent_us + STEP_US
-    return pack_response(state.revision, [HistoryResult(items, token)])
+    # Compaction keeps the compacted revision's own changes, so all replicas find the same time.
+    oldest = state.compacted_revision
+    timestamp_ms = state.cache.first_timestamp_ms(oldest) if oldest else 0
+    return pack_response(state.revision, [HistoryResult(items, token, oldest, timestamp_ms)])
 
 
 def _resolve_token(state: State, key: bytes, token: bytes) -> Version:
