@@ -23,8 +23,8 @@ import msgspec
 from click.testing import CliRunner
 
 from dkv._protocol import ops
+from dkv._schedule_record import Attempt, Record
 from dkv.client import Do
-from dkv.recipes._scheduled_task.record import Attempt, Record
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from dkv_services.backup import forks

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.recipes._scheduled_task.record import Attempt, Record, SkippedRuns
+from dkv._schedule_record import Attempt, Record, SkippedRuns
 from dkv.recipes._scheduled_task.schedule import TaskSchedule
 
 

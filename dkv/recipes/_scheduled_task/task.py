@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from dkv import _timers, lowlevel
 from dkv._failures import is_failure
+from dkv._schedule_record import Attempt, Record
 from dkv.client import (
     AsyncClient,
     AsyncElection,
@@ -45,14 +46,7 @@ from dkv.recipes._base import (
 from dkv.recipes._function_recipe import AsyncFunctionRecipe, BaseLeadership
 from dkv.recipes._permit import wait_for_change
 from dkv.recipes._scheduled_task.planner import Absence, Planner
-from dkv.recipes._scheduled_task.record import (
-    RUN_LOCK,
-    START_LOCK,
-    Attempt,
-    Record,
-    RecordStore,
-    StoredRecord,
-)
+from dkv.recipes._scheduled_task.record import RUN_LOCK, START_LOCK, RecordStore, StoredRecord
 from dkv.recipes._scheduled_task.schedule import parse_schedule
 
 # A recorded due time only rises, so one that is far ahead would stop all replicas until then.

@@ -5,10 +5,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal, NamedTuple
 
+from dkv._schedule_record import Attempt, Record, RunOutcome, parse_record
 from dkv.client import Client, Do, Item
 from dkv.client._locks.contenders import parse_lock_name
 from dkv.recipes._base import name_prefix
-from dkv.recipes._scheduled_task.record import RUN_LOCK, Attempt, Record, RunOutcome, parse_record
+from dkv.recipes._scheduled_task.record import RUN_LOCK
 from dkv_services.formatting.text import escape, format_time_span
 
 JobOutcome = RunOutcome | Literal["skipped", "missing", "damaged"]

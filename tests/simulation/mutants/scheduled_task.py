@@ -1,9 +1,10 @@
 """Mutants of the scheduled task: one for each of its guards."""
 
 from dkv import lowlevel
+from dkv._schedule_record import Record
 from dkv.recipes import AsyncScheduledTask
 from dkv.recipes._scheduled_task.planner import Planner
-from dkv.recipes._scheduled_task.record import Record, RecordStore
+from dkv.recipes._scheduled_task.record import RecordStore
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.recipes import schedule_scenarios as scenarios
 from tests.simulation.recipes.cancellation import cancel_clients

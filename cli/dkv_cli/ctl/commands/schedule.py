@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import click
 
-from dkv.recipes._scheduled_task.record import Attempt
+from dkv._schedule_record import Attempt
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_rows

@@ -4,8 +4,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from dkv._schedule_record import Attempt
 from dkv.recipes._scheduled_task.planner import Planner
-from dkv.recipes._scheduled_task.record import Attempt
 from dkv.recipes._scheduled_task.schedule import IntervalSchedule
 
 
