@@ -1,7 +1,41 @@
 """Key ranges. A range is the half-open interval [start, end); an empty end means no upper bound."""
 
+from typing import NamedTuple
+
 from dkv._errors import Code
 from dkv._protocol.errors import InvalidRequestError
+
+
+class KeyRange(NamedTuple):
+    """The keys from `start` up to, but excluding, `end`. An empty `end` means no upper bound."""
+
+    start: bytes
+    end: bytes
+
+    @staticmethod
+    def under(prefix: bytes) -> "KeyRange":
+        """Return the range of the keys that begin with a prefix."""
+        return KeyRange(prefix, end_of_prefix(prefix))
+
+    @staticmethod
+    def only(key: bytes) -> "KeyRange":
+        """Return the range of a single key."""
+        return KeyRange(key, key + b"\0")
+
+    @staticmethod
+    def from_etcd(key: bytes, range_end: bytes) -> "KeyRange":
+        """Convert an etcd range, whose `range_end` is empty for one key, or NUL if unbounded."""
+        if range_end == b"\0":
+            return KeyRange(key, b"")
+        return KeyRange(key, range_end or key + b"\0")
+
+    def contains(self, key: bytes) -> bool:
+        """Return whether the key is in the range."""
+        return self.start <= key and (key < self.end or not self.end)
+
+    def is_empty(self) -> bool:
+        """Return whether no key can be in the range."""
+        return not self.contains(self.start)
 
 
 def end_of_prefix(prefix: bytes) -> bytes:

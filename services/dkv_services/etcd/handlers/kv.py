@@ -12,6 +12,7 @@ from contextlib import suppress
 from dkv._errors import Compacted, ConditionFailed, RequestError
 from dkv._limits import MAX_IMPLICIT_KEY_BYTES, MAX_TXN_KEYS, take_within_size
 from dkv._protocol import ops
+from dkv._protocol.ranges import KeyRange
 from dkv._protocol.results import ListResult, item_from_get
 from dkv_services.etcd.budgets import RequestKind
 from dkv_services.etcd.call import EtcdCall
@@ -22,7 +23,6 @@ from dkv_services.etcd.errors import (
     invalid_argument,
 )
 from dkv_services.etcd.handlers.compare_and_swap import try_compare_and_swap
-from dkv_services.etcd.handlers.range_tree import KeyRange
 from dkv_services.etcd.handlers.ranges import (
     RangeReader,
     clamp_range,

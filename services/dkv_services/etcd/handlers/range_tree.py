@@ -7,27 +7,7 @@ per process, so a client cannot pick ranges that unbalance the tree. None is the
 
 from typing import NamedTuple
 
-
-class KeyRange(NamedTuple):
-    """The keys from `start` up to, but excluding, `end`. An empty `end` means no upper bound."""
-
-    start: bytes
-    end: bytes
-
-    @staticmethod
-    def from_etcd(key: bytes, range_end: bytes) -> "KeyRange":
-        """Convert an etcd range, whose `range_end` is empty for one key, or NUL if unbounded."""
-        if range_end == b"\0":
-            return KeyRange(key, b"")
-        return KeyRange(key, range_end or key + b"\0")
-
-    def contains(self, key: bytes) -> bool:
-        """Return whether the key is in the range."""
-        return self.start <= key and (key < self.end or not self.end)
-
-    def is_empty(self) -> bool:
-        """Return whether no key can be in the range."""
-        return not self.contains(self.start)
+from dkv._protocol.ranges import KeyRange
 
 
 class RangeTree(NamedTuple):

@@ -17,12 +17,11 @@ from msgspec.structs import replace
 
 from dkv._limits import MAX_LIST_LIMIT, MIB
 from dkv._protocol import ops
-from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.ranges import KeyRange, end_of_prefix
 from dkv._protocol.results import ListResult
 from dkv.client import Item
 from dkv_services.etcd.call import ITEM_OVERHEAD_BYTES, EtcdCall
 from dkv_services.etcd.errors import UNIMPLEMENTED, EtcdError
-from dkv_services.etcd.handlers.range_tree import KeyRange
 from dkv_services.etcd.key_values import fill_key_value
 from dkv_services.etcd.proto import etcd_pb2 as pb
 

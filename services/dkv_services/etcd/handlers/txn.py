@@ -22,6 +22,7 @@ from dkv._limits import (
     MIB,
 )
 from dkv._protocol import ops
+from dkv._protocol.ranges import KeyRange
 from dkv._protocol.results import BranchResult, ListResult, TxnResult
 from dkv._protocol.txn import RELATIONS, TxnBody, TxnCompare, classify_txn, pack_txn
 from dkv.client._results import Response
@@ -35,7 +36,6 @@ from dkv_services.etcd.errors import (
     compacted_during_read,
     invalid_argument,
 )
-from dkv_services.etcd.handlers.range_tree import KeyRange
 from dkv_services.etcd.handlers.ranges import (
     RangeReader,
     clamp_range,

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from dkv._limits import KIB
+from dkv._protocol.ranges import KeyRange
 from dkv_services.etcd.errors import NOT_FOUND, EtcdError, invalid_argument
-from dkv_services.etcd.handlers.range_tree import KeyRange
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb
 

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 from dkv._limits import MIB
 from dkv._protocol import ops
+from dkv._protocol.ranges import KeyRange
 from dkv._protocol.results import UNKNOWN_ACCESS_VERSION
 from dkv.client import Compacted, Denied, Invalid, RequestError
 from dkv.client._results import Response
@@ -29,7 +30,6 @@ from dkv_actors.core.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS
 from dkv_services.etcd.budgets import RequestKind
 from dkv_services.etcd.call import EtcdCall, estimate_result_bytes
 from dkv_services.etcd.errors import UNAVAILABLE, EtcdError, to_etcd_error, too_many_requests
-from dkv_services.etcd.handlers.range_tree import KeyRange
 from dkv_services.etcd.handlers.watch_feed import WatchFeed, watch_weight
 from dkv_services.etcd.handlers.watch_history import (
     OVERHEAD_BYTES,

@@ -13,9 +13,9 @@ from contextlib import suppress
 from dkv._limits import SECOND
 from dkv._protocol import ops
 from dkv._protocol.range_summary import RangeSummary
+from dkv._protocol.ranges import KeyRange
 from dkv.client import RequestError
 from dkv_actors.core.limits import WATCH_HINT_RETENTION_US
-from dkv_services.etcd.handlers.range_tree import KeyRange
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.scheduler import create_shared_task
 

@@ -17,6 +17,7 @@ from time import perf_counter
 from typing import NamedTuple, Protocol
 
 from dkv._limits import KIB
+from dkv._protocol.ranges import KeyRange
 from dkv._protocol.results import UNKNOWN_ACCESS_VERSION
 from dkv.client import Compacted
 from dkv_actors.core.limits import (
@@ -25,13 +26,7 @@ from dkv_actors.core.limits import (
     MAX_WATCHES_PER_PRINCIPAL,
 )
 from dkv_services.etcd.budgets import Budget
-from dkv_services.etcd.handlers.range_tree import (
-    KeyRange,
-    RangeTree,
-    find_ranges,
-    insert_range,
-    remove_range,
-)
+from dkv_services.etcd.handlers.range_tree import RangeTree, find_ranges, insert_range, remove_range
 from dkv_services.etcd.handlers.watch_announcer import WatchAnnouncer
 from dkv_services.etcd.handlers.watch_history import (
     ChangeBatch,

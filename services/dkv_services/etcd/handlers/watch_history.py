@@ -9,12 +9,12 @@ from msgspec.structs import replace
 from dkv._limits import MAX_SUB_REVISIONS, MAX_WATCH_CREDIT_BYTES
 from dkv._protocol import ops
 from dkv._protocol.cursor import Cursor, read_cursor
+from dkv._protocol.ranges import KeyRange
 from dkv._protocol.results import UNKNOWN_ACCESS_VERSION, WatchEvent, WatchResult
 from dkv.client import RequestError
 from dkv.client._engine.grouping import CallResult
 from dkv.client._results import Response
 from dkv.client._watch_stream import WatchStream
-from dkv_services.etcd.handlers.range_tree import KeyRange
 from dkv_services.etcd.key_values import fill_key_value
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb

@@ -7,12 +7,12 @@ for this grouping: the node makes the decision, by accepting a watch of the whol
 from collections.abc import Iterable
 from contextlib import suppress
 
+from dkv._protocol.ranges import KeyRange
 from dkv.client import Denied, Invalid
 from dkv_actors.core.kv.access import ADMIN
 from dkv_actors.core.messages.payloads import Caller
 from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.handlers.auth import read_rules
-from dkv_services.etcd.handlers.range_tree import KeyRange
 from dkv_services.etcd.handlers.watch_history import read_current_position
 
 

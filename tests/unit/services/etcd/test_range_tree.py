@@ -2,13 +2,8 @@
 
 from random import Random
 
-from dkv_services.etcd.handlers.range_tree import (
-    KeyRange,
-    RangeTree,
-    find_ranges,
-    insert_range,
-    remove_range,
-)
+from dkv._protocol.ranges import KeyRange
+from dkv_services.etcd.handlers.range_tree import RangeTree, find_ranges, insert_range, remove_range
 
 
 def test_finds_exactly_the_ranges_containing_a_key() -> None:
