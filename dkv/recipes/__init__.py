@@ -21,7 +21,7 @@ from dkv.recipes._registration import AsyncRegistration, Registration
 from dkv.recipes._scheduled_task.blocking import ScheduledRun, ScheduledTask
 from dkv.recipes._scheduled_task.task import AsyncScheduledRun, AsyncScheduledTask
 from dkv.recipes._semaphore import AsyncSemaphore, Semaphore
-from dkv.recipes._snapshot import CacheChange, CacheSnapshot
+from dkv.recipes._snapshot import CacheChange, CacheSnapshot, DecodeFailed
 from dkv.recipes._work_queue.blocking import Job, Worker, WorkQueue
 from dkv.recipes._work_queue.job import AsyncJob
 from dkv.recipes._work_queue.queue import AsyncWorkQueue
@@ -43,6 +43,7 @@ __all__ = [
     "Cache",
     "CacheChange",
     "CacheSnapshot",
+    "DecodeFailed",
     "Discovery",
     "Job",
     "LeaderTask",

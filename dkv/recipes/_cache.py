@@ -10,6 +10,10 @@ The cluster may also lose writes that the cache has applied, in a restore or a r
 The evidence is that a node rejects the cache's cursor, or that a round's revision is below the one
 that the cache had before the round. The cache is then stale until it has loaded all keys again.
 
+An invalid value leaves its key as it was: with its last valid value, or absent. The first load has
+no such earlier state to keep. If it finds an invalid value, the cache is *blocked*: it follows the
+store, but shows the application nothing but `DecodeFailed` until every key has a valid value.
+
 A forked child inherits the contents and the cursor, but not the task. Its first use of the cache
 starts a new task, which resumes from that cursor.
 """
@@ -223,6 +227,9 @@ class _LiveMapping(Mapping[str, T]):
 
         Returns:
             The decoded value, or `default`.
+
+        Raises:
+            DecodeFailed: An invalid value keeps the cache from starting.
         """
         try:
             return self[key]
@@ -264,6 +271,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         on_error: Callable[[str, Exception], object] | None = None,
         on_stale: Callable[[bool], object] | None = None,
         stale_after: float = 10.0,
+        skip_invalid: bool = False,
     ) -> None:
         self._prefix = lowlevel.check_prefix(to_bytes(prefix))
         super().__init__(kv, f"cache of {to_text(self._prefix)!r}")
@@ -287,6 +295,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         self._on_error = on_error
         self._on_stale = on_stale
         self._stale_after = stale_after
+        self._skip_invalid = skip_invalid
         self._pause = RetryPause(kv, f"update the {self._description}")
         self._threads: ThreadStarter | None = None
         self._thread_retry = ThreadRetry(kv, self._description)
@@ -321,7 +330,9 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     @property
     def stale(self) -> bool:
         """Whether the cache has stopped, must load its keys, or may lag by over `stale_after`."""
-        return not self.running or self._age(self._confirmed) >= self._stale_after
+        return (
+            not self.running or self._is_blocked or self._age(self._confirmed) >= self._stale_after
+        )
 
     @property
     def errors(self) -> Mapping[str, Exception]:
@@ -342,6 +353,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             The cache.
 
         Raises:
+            DecodeFailed: A stored value is invalid.
             Invalid: This process has already started the cache.
             RequestError: The first requests failed, or the client is closed.
         """
@@ -361,8 +373,10 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             Invalid: The cache has never been started, or must resume after a fork but the caller
                 is not in an event loop.
             Unavailable: It was started without waiting, and has not loaded yet.
+            DecodeFailed: An invalid value keeps it from starting.
         """
         state = self._read_state()
+        state.check_usable(self._description)
         return CacheSnapshot(state.values, state.revision)
 
     async def sync(self, timeout: float | None = None) -> bool:
@@ -376,13 +390,16 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
 
         Raises:
             Rejected: The cache has stopped.
+            DecodeFailed: An invalid value keeps it from starting.
         """
         lowlevel.claim_loop(self._kv)
         earlier_rounds = self._round_count
         self._is_sync_requested = True
         if self._watch is not None:
             await self._watch.close()
-        return await self._wait_until(lambda: self._confirmed.number > earlier_rounds, timeout)
+        return await self._wait_for_contents(
+            lambda: self._confirmed.number > earlier_rounds, timeout
+        )
 
     async def wait_for_revision(self, revision: int, timeout: float | None = None) -> bool:
         """Wait until the cache has reached a revision.
@@ -397,12 +414,20 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
 
         Raises:
             Rejected: The cache has stopped.
+            DecodeFailed: An invalid value keeps it from starting.
         """
         self._check_can_load()
-        return await self._wait_until(
+        return await self._wait_for_contents(
             lambda: self._state and self._state.revision >= revision and not self._has_lost_writes,
             timeout,
         )
+
+    async def _wait_for_contents(
+        self, condition: Callable[[], object], timeout: float | None
+    ) -> bool:
+        if is_reached := await self._wait_until(condition, timeout):
+            self._loaded_state().check_usable(self._description)
+        return is_reached
 
     def snapshots(self) -> AsyncIterator[CacheSnapshot[T]]:
         """Follow the contents until the cache is closed.
@@ -420,8 +445,10 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         return _NumberedSnapshot(self._change_count, self.snapshot())
 
     async def _wait_for_change(self, seen_count: int) -> bool:
-        """Return True after a further change, or False if the cache is closed first."""
-        await self._wait_until(lambda: self._change_count != seen_count or not self.running)
+        """Return True once there is a change or a block to report, or False if closed first."""
+        await self._wait_until(
+            lambda: self._change_count != seen_count or self._is_blocked or not self.running
+        )
         if self._error is not None:
             raise self._error
         return self.running
@@ -430,6 +457,10 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     def _is_loading(self) -> bool:
         """Whether the cache was started without waiting, and has no contents yet."""
         return self._is_ready and self._state is None
+
+    @property
+    def _is_blocked(self) -> bool:
+        return self._state is not None and bool(self._state.blocking_keys)
 
     def _read_state(self) -> CacheState[T]:
         """Return the state for a read by the application, which is never stale without a log."""
@@ -560,6 +591,8 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             while self._loaded_state().revision < round_.revision:
                 if not await self._apply_next_batch(watch, RETRY_DELAY_S):
                     return
+            if not self._is_ready:
+                self._loaded_state().check_usable(self._description)
             self._confirmed = round_
             self._pause.record_success()
             self._is_catching_up = False
@@ -579,14 +612,21 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         if not events:
             return False
         cursor = watch.cursor
+        is_starting = self._state is None or self._is_blocked
         builder = StateBuilder(
-            self._state or CacheState(), self._prefix, self._decode, can_exit=self._threads is None
+            self._state or CacheState(),
+            self._prefix,
+            self._decode,
+            can_exit=self._threads is None,
+            is_strict=is_starting and not self._skip_invalid,
         )
         if not self._cursor:
             builder.add([Event("reset")])
         await self._decode_events(builder, events)
         state, change = builder.finish(events[-1].store_revision)
-        has_changed = self._state is None or bool(change.updated or change.deleted)
+        has_changed = not state.blocking_keys and bool(
+            is_starting or change.updated or change.deleted
+        )
         previous = self._state, self._cursor, self._change_count
         self._state = state
         self._cursor = cursor
@@ -651,9 +691,10 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         if is_stale == self._is_logged_stale:
             return
         self._is_logged_stale = is_stale
-        contents = (
-            f"revision {self._state.revision}" if self._state else "only the defaults of `get`"
-        )
+        if self._state is None:
+            contents = "only the defaults of `get`"
+        else:
+            contents = "nothing" if self._is_blocked else f"revision {self._state.revision}"
         if is_stale:
             reason = (
                 "" if self.running else ", because it, its client or its event loop has stopped"
@@ -665,8 +706,9 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     async def _report_failure(self, failure: DecodeFailure) -> None:
         # Log only the error's type, because the messages of pydantic and `int` quote their input.
         logger.warning(
-            "%s ignores the invalid value of %r at revision %d (%s); store a valid value",
+            "%s %s the invalid value of %r at revision %d (%s); store a valid value",
             self._description,
+            "cannot start with" if self._is_blocked else "ignores",
             failure.key,
             failure.revision,
             failure.error_name,
@@ -710,6 +752,11 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
     After `start(wait=False)`, the cache is stale until it has loaded. Meanwhile, `get` returns its
     default, and other reads raise `Unavailable`.
 
+    If `decode` rejects a value, a running cache keeps the key as it was: with its last valid value,
+    or absent. A starting cache has nothing to keep, so `start` raises `DecodeFailed`. After
+    `start(wait=False)`, its reads and waits raise that instead, even `get` and `sync`, and
+    `on_change` is not called, until the key is corrected or deleted.
+
     In a forked child, its first use resumes it. If it had loaded, reads then wait until it has
     caught up, for at most `stale_after` or the client's timeout, whichever is shorter.
 
@@ -718,14 +765,15 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         prefix: The prefix, such as "config/", or a `RawPrefix`. The mapping's keys are the text
             after it. Bytes that are not UTF-8 are represented as by the error handler
             "surrogateescape".
-        decode: A callable that converts a value's bytes, or a pydantic model for JSON values. If it
-            raises, the key keeps its last valid value, or is absent if it has none. Readers share
-            the result, and must not modify it.
+        decode: A callable that converts a value's bytes, or a pydantic model for JSON values. It
+            rejects a value by raising. Readers share the result, and must not modify it.
         on_change: Called with a `CacheChange` for the initial contents, for which `start` waits,
             and then whenever they change. Revisions that arrive together cause one call.
         on_error: Called with the key and the exception if `decode` raises.
         on_stale: Called with True when the cache becomes stale, and with False when it recovers.
         stale_after: The number of seconds by which the cache may lag before `stale` is true.
+        skip_invalid: Whether to start even if values are invalid. Their keys are then absent, and
+            listed in `errors`. This suits independent records, but not settings with defaults.
 
     Raises:
         Invalid: `prefix` is a bare name, such as "config", or `stale_after` is not positive.
@@ -741,6 +789,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         on_error: Callable[[str, Exception], object] | None = None,
         on_stale: Callable[[bool], object] | None = None,
         stale_after: float = 10.0,
+        skip_invalid: bool = False,
     ) -> None:
         background = get_background(kv, self)
         for callback in filter(None, (on_change, on_error, on_stale)):
@@ -753,6 +802,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
             on_error=on_error,
             on_stale=on_stale,
             stale_after=stale_after,
+            skip_invalid=skip_invalid,
         )
         super().__init__(background, inner)
         self._inner._use_threads(ThreadStarter(background))
@@ -803,6 +853,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         Raises:
             Invalid: The cache has never been started.
             Unavailable: It was started without waiting, and has not loaded yet.
+            DecodeFailed: An invalid value keeps it from starting.
         """
         self._resume_after_fork()
         return self._inner.snapshot()
@@ -818,6 +869,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
 
         Raises:
             Rejected: The cache has stopped.
+            DecodeFailed: An invalid value keeps it from starting.
         """
         self._prepare_callbacks()
         return self._background.run(self._inner.sync, timeout)
@@ -835,6 +887,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
 
         Raises:
             Rejected: The cache has stopped.
+            DecodeFailed: An invalid value keeps it from starting.
         """
         self._prepare_callbacks()
         return self._background.run(self._inner.wait_for_revision, revision, timeout)

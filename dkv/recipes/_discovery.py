@@ -47,6 +47,7 @@ class AsyncDiscovery(AsyncCache[T]):
             on_error=on_error,
             on_stale=on_stale,
             stale_after=stale_after,
+            skip_invalid=True,
         )
 
     @property
@@ -66,7 +67,8 @@ class Discovery(Cache[T]):
     Args:
         kv: The client, which needs read access to `name/`.
         name: The service's name. Every key under `name/` is an instance.
-        decode: Converts an instance's value. By default, it is decoded as UTF-8.
+        decode: Converts an instance's value. By default, it is decoded as UTF-8. An instance that
+            has had no valid value is left out and listed in `errors`, also at the start.
         on_change: As for `Cache`.
         on_error: As for `Cache`.
         on_stale: As for `Cache`.
@@ -95,6 +97,7 @@ class Discovery(Cache[T]):
             on_error=on_error,
             on_stale=on_stale,
             stale_after=stale_after,
+            skip_invalid=True,
         )
 
     @property

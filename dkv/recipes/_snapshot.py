@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from math import isqrt
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
+from dkv._errors import DkvError
 from dkv._failures import find_exit
 from dkv._missing_attribute import MissingAttribute
 from dkv.client import Event
@@ -16,6 +17,19 @@ from dkv.recipes._base import to_text
 
 T = TypeVar("T")
 REVISION_ADVICE = "use `store_revision`. For `expected`, read the key with the client's `get`"
+_MAX_NAMED_KEYS = 5
+
+
+class DecodeFailed(DkvError):
+    """A cache cannot start, because `decode` rejects the stored value of a key.
+
+    The message names the keys and the types of their errors, but no value.
+
+    Attributes:
+        errors: For each of these keys, the exception that `decode` raised. It may quote the value.
+    """
+
+    errors: Mapping[str, Exception]
 
 
 class CacheEntry(NamedTuple, Generic[T]):
@@ -120,11 +134,40 @@ class CacheChange(Generic[T]):
 
 @dataclass(frozen=True)
 class CacheState(Generic[T]):
-    """What a cache knows at one revision: the last valid values, and the invalid ones."""
+    """What a cache knows at one revision.
+
+    Attributes:
+        values: The last valid values.
+        errors: The errors of the keys whose stored value is invalid.
+        revision: The store's revision.
+        blocking_keys: The invalid keys that keep the cache from starting, sorted. While there are
+            any, the application must not see `values`, in which they would seem to be missing.
+    """
 
     values: CacheTable[T] = field(default_factory=CacheTable)
     errors: CacheTable[Exception] = field(default_factory=CacheTable)
     revision: int = 0
+    blocking_keys: tuple[str, ...] = ()
+
+    def check_usable(self, description: str) -> None:
+        """Raise `DecodeFailed` if there are blocking keys. `description` names the cache."""
+        if not self.blocking_keys:
+            return
+        all_errors = CacheSnapshot(self.errors, self.revision)
+        errors = {key: all_errors[key] for key in self.blocking_keys}
+        # Name only the types, and chain no cause: the messages of pydantic and `int` quote values.
+        named = ", ".join(
+            f"{key!r} ({type(errors[key]).__name__})"
+            for key in self.blocking_keys[:_MAX_NAMED_KEYS]
+        )
+        if len(errors) > _MAX_NAMED_KEYS:
+            named += f" and {len(errors) - _MAX_NAMED_KEYS:,} more"
+        failure = DecodeFailed(
+            f"{description} cannot start, because `decode` rejects the value of {named}; store a "
+            "valid value or delete the key. To start without such keys, pass `skip_invalid=True`"
+        )
+        failure.errors = errors
+        raise failure
 
 
 class DecodeFailure(NamedTuple):
@@ -174,6 +217,7 @@ class StateBuilder(Generic[T]):
         decode: The application's function.
         can_exit: Whether `sys.exit` in `decode` can end the program. If not, it is an error of its
             key, like anything else but Ctrl-C, which says nothing about the value.
+        is_strict: Whether a key without any valid value blocks the new state.
 
     Attributes:
         failures: The invalid values that were not known before.
@@ -186,6 +230,7 @@ class StateBuilder(Generic[T]):
         decode: Callable[[bytes], T],
         *,
         can_exit: bool = True,
+        is_strict: bool = False,
     ) -> None:
         self.failures: list[DecodeFailure] = []
         self._values = _Draft(state.values)
@@ -193,6 +238,8 @@ class StateBuilder(Generic[T]):
         self._prefix = prefix
         self._decode = decode
         self._can_exit = can_exit
+        self._is_strict = is_strict
+        self._was_blocked = bool(state.blocking_keys)
         # After a reset, the keys that have not been delivered again. They are deleted only at the
         # end, because a key that returns with an invalid value must keep its last valid one.
         self._vanished: set[str] = set()
@@ -210,11 +257,15 @@ class StateBuilder(Generic[T]):
                 self._put(key, event.value or b"", event.mod_revision)
 
     def finish(self, revision: int) -> tuple[CacheState[T], CacheChange[T]]:
-        """Return the new state, and how it differs from the old one."""
+        """Return the new state, and how it differs from what the application has seen."""
         for key in self._vanished:
             self._delete(key)
-        state = CacheState(self._values.commit(), self._errors.commit(), revision)
-        changes = self._values.changes
+        values = self._values.commit()
+        errors = self._errors.commit()
+        invalid_keys = errors.merged() if self._is_strict else {}
+        blocking_keys = tuple(sorted(key for key in invalid_keys if not values.get(key)))
+        state = CacheState(values, errors, revision, blocking_keys)
+        changes = values.merged() if self._was_blocked else self._values.changes
         return state, CacheChange(
             snapshot=CacheSnapshot(state.values, revision),
             updated=tuple(sorted(key for key, entry in changes.items() if entry)),

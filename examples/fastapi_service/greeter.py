@@ -38,6 +38,7 @@ def create_app(client: AsyncClient | None = None) -> FastAPI:
     kv = client or AsyncClient()
 
     # Live configuration. An invalid update is logged, and the last valid one stays in effect.
+    # A new replica has no such value, and refuses to start until the key is corrected.
     config = AsyncCache(kv, "config/greeter/", decode=Settings)
 
     def settings() -> Settings:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from dkv._limits import SECOND
 from dkv.client import Do
-from dkv.recipes import AsyncCache, AsyncRegistration, CacheChange, CacheSnapshot
+from dkv.recipes import AsyncCache, AsyncRegistration, CacheChange, CacheSnapshot, DecodeFailed
 from tests.simulation.recipes.workload import OUTAGE_ERRORS, Workload, started
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
@@ -44,12 +44,18 @@ class CacheWorkload(Workload):
     async def use(self, client: ClientProcess) -> None:
         cache = self._create_cache(client)
         own_key = AsyncRegistration(client.kv, f"{_PREFIX}clients", "0", ttl=self.ttl)
-        async with started(own_key), started(cache):
-            await cache.wait_closed()
+        async with started(own_key):
+            while True:
+                with suppress(DecodeFailed):
+                    async with started(cache):
+                        await cache.wait_closed()
+                    break
+                assert id(cache) not in self._checked_revisions, "a running cache has failed"
+                await asyncio.sleep(0.2)
         raise AssertionError("the cache has stopped")
 
     async def use_briefly(self, client: ClientProcess) -> None:
-        await self._write(client, 1)
+        await self._write(client, 1, may_be_invalid=False)
         async with self._create_cache(client) as cache:
             await self._write(client, 2)
             await cache.sync()
@@ -62,6 +68,7 @@ class CacheWorkload(Workload):
             if id(cache) not in self._checked_revisions:
                 self._checked_revisions[id(cache)] = 0
                 self._caches.append(cache)
+                self.check_soon(self._check_start, change.snapshot, cache.errors)
             self.check_soon(self._check_contents, change.snapshot, cache.errors)
             self.check_soon(self._check_change, reported, change)
 
@@ -77,12 +84,13 @@ class CacheWorkload(Workload):
                 await self._write(self.operator, self.revision)
             await asyncio.sleep(self.rng.uniform(0, 0.8))
 
-    async def _write(self, client: ClientProcess, number: int) -> None:
+    async def _write(self, client: ClientProcess, number: int, may_be_invalid: bool = True) -> None:
         """Update, delete and create keys in one revision."""
         value = b"%d" % number
+        is_invalid = may_be_invalid and self.rng.randrange(3) == 0
         old_keys = self.stored(f"{_PREFIX}rotating/")
         operations = [
-            Do.put(f"{_PREFIX}fixed", self.rng.choice((value, value, _INVALID))),
+            Do.put(f"{_PREFIX}fixed", _INVALID if is_invalid else value),
             *(Do.delete(old.key) for old in old_keys),
             Do.put(f"{_PREFIX}rotating/{self.unique_name('key')}", value),
         ]
@@ -99,6 +107,9 @@ class CacheWorkload(Workload):
                 self._check_contents(cache.snapshot(), cache.errors)
             if not cache.stale:
                 self._check_freshness(cache)
+
+    def _check_start(self, snapshot: CacheSnapshot[int], errors: Mapping[str, object]) -> None:
+        assert errors.keys() <= snapshot.keys(), "a cache has started without an invalid key"
 
     def _check_contents(self, snapshot: CacheSnapshot[int], errors: Mapping[str, object]) -> None:
         """Check that a snapshot is exactly one revision of the store, apart from invalid values."""

@@ -169,6 +169,11 @@ def test_pydantic_settings(project: Project) -> None:
 
     put('{"page_size": "many"}')
     eventually(lambda: "ignores the invalid value" in server.output, "the value is rejected")
+    newcomer = start_gunicorn(project, "api:app", *free_ports(1))
+    eventually(newcomer.is_gone, "a new replica gives up")
+    assert "DecodeFailed" in newcomer.output
+    assert "'limits' (ValidationError)" in newcomer.output
+    assert "many" not in newcomer.output
     wait_for_body(port, "/limits", limits)
     put('{"page_size": 7}')  # This overrides the environment variable.
     wait_for_body(port, "/limits", '{"page_size":7,"uploads_per_day":100}')

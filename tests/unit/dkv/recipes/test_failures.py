@@ -233,7 +233,7 @@ def test_error_of_decode_may_be_immutable(cluster: MemoryCluster) -> None:
 
     kv = cluster.client()
     kv.put("app/a", "")
-    with Cache(kv, "app/", decode=raiser(FrozenError())) as cache:
+    with Cache(kv, "app/", decode=raiser(FrozenError()), skip_invalid=True) as cache:
         assert cache.errors["a"].__traceback__ is None
 
 
