@@ -150,16 +150,38 @@ def inherited_descriptor(path: Path, dash_fd: int) -> int | None:
     return _STREAMS.get(text)
 
 
-def open_untrusted(path: str) -> int:
+def open_untrusted(path: str, directory_fd: int | None = None) -> int:
     """Open a file for reading, without following a symbolic link or waiting for a named pipe.
 
     Windows has no named pipes in directories, and only privileged users can create links there.
+
+    Args:
+        path: The file. Only its last name is kept from being a link.
+        directory_fd: The open directory at which a relative path starts.
     """
     if sys.platform == "win32":
         flags = os.O_BINARY
     else:
         flags = os.O_NONBLOCK | os.O_NOFOLLOW
-    return os.open(path, os.O_RDONLY | flags)
+    return os.open(path, os.O_RDONLY | flags, dir_fd=directory_fd)
+
+
+def open_below(root: str, path: str) -> int:
+    """Like `open_untrusted`, for a path below `root`, none of whose further names may be a link.
+
+    Windows can only open the whole path, and not that of a directory.
+    """
+    if sys.platform == "win32":
+        return open_untrusted(path)
+    names = Path(path).relative_to(root).parts
+    fd = open_untrusted(root)
+    for name in names:
+        parent_fd = fd
+        try:
+            fd = open_untrusted(name, parent_fd)
+        finally:
+            os.close(parent_fd)
+    return fd
 
 
 def can_chmod(path: Path, owner: int) -> bool:

@@ -1,213 +1,112 @@
 """Read a directory tree as keys and values: a file's relative path and its content.
 
-A key's history and backups outlive its deletion, so files with a private key are skipped. Hidden
-entries, whose names start with a dot, are left out by default: they often hold secrets too, as
-`.git/config` and `.env` do. Symbolic links are never followed out of the directory, and by default
-not to a hidden entry either, unless its name starts with two dots.
+An entry may become a link at any time after the walk has listed it. So no call that opens a file
+follows a link: a file is opened by its name in its open directory, and a link by the real path
+that the walk has approved.
 """
 
 import os
 import stat
-from collections import Counter
 from collections.abc import Iterator
-from pathlib import Path
-from typing import NamedTuple
 
-from dkv._host.files import open_untrusted
+from dkv._host.files import open_below, open_untrusted
+from dkv_services.admin.import_export.directory_walk import (
+    DirectoryWalk,
+    Listing,
+    display_path,
+    path_to_key,
+    skip_path,
+)
 from dkv_services.admin.import_export.private_keys import holds_private_key
 from dkv_services.admin.import_export.source_items import (
     KeyMapping,
     KeyValue,
     SizeLimits,
     SkippedItem,
-    SourceError,
     skip_too_large,
 )
-from dkv_services.formatting.text import escape
 
-_MAX_DISPLAYED_PATH_CHARS = 200
-_MAX_HIDDEN_NAMES = 5
-# Links to directories that contain such links multiply the paths, exponentially in their depth.
-_MAX_PATHS_PER_LINK = 1_000
-_PRIVATE_KEY_REASON = "file holds a private key; to store it anyway, use `dkvctl put KEY --file`"
+PRIVATE_KEY_REASON = "file holds a private key"
 
 
-class HiddenEntries(NamedTuple):
-    """The hidden files and directories that a walk has left out.
-
-    Attributes:
-        total: Their number. A directory counts as one, because it is not entered.
-        first_names: The relative paths of the first few, escaped for display.
-    """
-
-    total: int = 0
-    first_names: tuple[str, ...] = ()
-
-
-class WalkEntry(NamedTuple):
-    """A file, directory or link that a walk has reached.
-
-    Attributes:
-        relative_path: The way from the root, which may lead through links.
-        path: Its name, appended to the real path of its directory.
-        parents: The real paths of the directories on the way.
-    """
-
-    relative_path: str
-    path: str
-    parents: tuple[str, ...]
-
-
-class DirectoryWalk:
-    """Lazily yields the files below a directory, and what it cannot enter. Iterate over it once.
-
-    Each directory's files are sorted by name, and come before its subdirectories. The iteration
-    raises `SourceError` if links to directories multiply the paths beyond a limit.
+class FileReader:
+    """Reads the files that a walk has listed.
 
     Args:
-        directory: The root of the tree, which may itself be hidden.
-        include_hidden: Also yield hidden files, enter hidden directories, and follow links to both.
-
-    Attributes:
-        hidden: The entries that have been left out so far.
-    """
-
-    def __init__(self, directory: Path, *, include_hidden: bool) -> None:
-        self.hidden = HiddenEntries()
-        self._root = os.path.realpath(directory)
-        self._include_hidden = include_hidden
-        self._path_count_by_link: Counter[str] = Counter()
-
-    def __iter__(self) -> Iterator[WalkEntry | SkippedItem]:
-        pending = [WalkEntry("", self._root, ())]
-        while pending:
-            directory = pending.pop()
-            real_path = self.resolve(directory)
-            if isinstance(real_path, SkippedItem):
-                yield real_path
-                continue
-            try:
-                files, subdirectories = self._list(directory, real_path)
-            except OSError as error:
-                yield _skip(directory, f"cannot read directory: {error.strerror}")
-                continue
-            yield from files
-            pending += reversed(subdirectories)
-
-    def resolve(self, entry: WalkEntry) -> str | SkippedItem:
-        """Return an entry's real path, or why it is a link that must not be followed."""
-        real_path = os.path.realpath(entry.path)
-        if real_path != entry.path and (reason := self._why_not_follow(entry, Path(real_path))):
-            return _skip(entry, reason)
-        return real_path
-
-    def _why_not_follow(self, link: WalkEntry, target: Path) -> str:
-        if not target.is_relative_to(self._root):
-            return "symlink points outside the directory being imported"
-        try:
-            # Without `strict`, `realpath` may give up at a loop, as in `loop/../other-link/file`.
-            # Its result then still contains links, which can lead anywhere.
-            os.path.realpath(link.path, strict=True)
-        except OSError as error:
-            return f"cannot resolve symlink: {error.strerror}"
-        # Every key of a mounted ConfigMap links into a directory whose name starts with two dots.
-        names = [name for name in target.relative_to(self._root).parts if not name.startswith("..")]
-        if any(map(self._leaves_out, names)):
-            return "symlink points to a hidden path, which only --hidden imports"
-        if any(Path(parent).is_relative_to(target) for parent in link.parents):
-            return "symlink points to a directory that contains it"
-        return ""
-
-    def _list(
-        self, directory: WalkEntry, real_path: str
-    ) -> tuple[list[WalkEntry], list[WalkEntry]]:
-        """Return the files and the subdirectories. A link counts as what it points to."""
-        if real_path != directory.path:
-            self._count_link(directory)
-        parents = (*directory.parents, real_path)
-        files: list[WalkEntry] = []
-        subdirectories: list[WalkEntry] = []
-        for name in sorted(os.listdir(real_path)):
-            relative_path = os.path.join(directory.relative_path, name)
-            entry = WalkEntry(relative_path, os.path.join(real_path, name), parents)
-            if self._leaves_out(name):
-                self._record_hidden(entry)
-            else:  # What cannot be examined counts as a file, whose reader reports the error.
-                (subdirectories if os.path.isdir(entry.path) else files).append(entry)
-        return files, subdirectories
-
-    def _count_link(self, link: WalkEntry) -> None:
-        self._path_count_by_link[link.path] += 1
-        if self._path_count_by_link[link.path] > _MAX_PATHS_PER_LINK:
-            raise SourceError(
-                f"the symlink {_display(os.path.relpath(link.path, self._root))} is reached in "
-                f"more than {_MAX_PATHS_PER_LINK:,} ways through other symlinks; remove some"
-            )
-
-    def _leaves_out(self, name: str) -> bool:
-        return name.startswith(".") and not self._include_hidden
-
-    def _record_hidden(self, entry: WalkEntry) -> None:
-        total, names = self.hidden
-        if len(names) < _MAX_HIDDEN_NAMES:
-            names += (_display(entry.relative_path),)
-        self.hidden = HiddenEntries(total + 1, names)
-
-
-def read_directory(
-    directory: Path, mapping: KeyMapping, limits: SizeLimits, *, include_hidden: bool = False
-) -> Iterator[KeyValue | SkippedItem]:
-    """Lazily read the files below a directory.
-
-    Args:
-        directory: The root of the tree.
+        walk: Decides which links are followed.
         mapping: Turns a relative path into its key.
         limits: Larger keys and values are skipped.
-        include_hidden: Also read hidden files, those in hidden directories, and links to either.
-
-    Yields:
-        One item for each of a `DirectoryWalk`.
-
-    Raises:
-        SourceError: Links to directories multiply the paths beyond a limit.
+        allow_private_keys: Also read files with a private key. They are skipped by default,
+            because a key's history and backups outlive its deletion.
     """
-    walk = DirectoryWalk(directory, include_hidden=include_hidden)
-    for entry in walk:
-        item = _read_file(walk, entry, mapping, limits) if isinstance(entry, WalkEntry) else entry
-        # Each file has to be dealt with by its name, so none is merely counted.
-        yield item._replace(group="") if isinstance(item, SkippedItem) else item
 
+    def __init__(
+        self,
+        walk: DirectoryWalk,
+        mapping: KeyMapping,
+        limits: SizeLimits,
+        *,
+        allow_private_keys: bool = False,
+    ) -> None:
+        self._walk = walk
+        self._mapping = mapping
+        self._limits = limits
+        self._allow_private_keys = allow_private_keys
 
-def _read_file(
-    walk: DirectoryWalk, entry: WalkEntry, mapping: KeyMapping, limits: SizeLimits
-) -> KeyValue | SkippedItem:
-    real_path = walk.resolve(entry)
-    if isinstance(real_path, SkippedItem):
-        return real_path
-    try:
-        fd = open_untrusted(real_path)
-        with open(fd, "rb") as file:
-            file_stat = os.fstat(fd)
-            if not stat.S_ISREG(file_stat.st_mode):
-                return _skip(entry, "not a regular file")
-            value = file.read(limits.value_bytes + 1)
-    except OSError as error:
-        return _skip(entry, f"cannot read file: {error.strerror}")
-    name = _display(entry.relative_path)
-    if len(value) > limits.value_bytes:
-        return skip_too_large(name, "value", max(file_stat.st_size, len(value)), limits.value_bytes)
-    if holds_private_key(value):
-        return SkippedItem(name, _PRIVATE_KEY_REASON)
-    key = os.fsencode(entry.relative_path.replace(os.sep, "/"))
-    return mapping.place(name, key, value, limits)
+    def read(self, listing: Listing) -> Iterator[KeyValue | SkippedItem]:
+        """Lazily yield one item for each of a listing's files."""
+        try:
+            directory_fd = open_below(self._walk.root, listing.real_path)
+        except OSError:  # Windows cannot open a directory. Any other cause recurs for each file.
+            directory_fd = None
+        try:
+            for name in listing.files:
+                yield self._read_file(listing, name, directory_fd)
+        finally:
+            if directory_fd is not None:
+                os.close(directory_fd)
 
+    def _read_file(
+        self, listing: Listing, name: str, directory_fd: int | None
+    ) -> KeyValue | SkippedItem:
+        path = listing.relative_path + name
+        try:
+            fd = self._open(listing, name, directory_fd)
+            if isinstance(fd, SkippedItem):
+                return fd
+            try:
+                value = self._read_value(fd, path)
+            finally:
+                os.close(fd)
+        except OSError as error:
+            return skip_path(path, f"cannot read file: {error.strerror}")
+        if isinstance(value, SkippedItem):
+            return value
+        if not self._allow_private_keys and holds_private_key(value):
+            return skip_path(path, PRIVATE_KEY_REASON)
+        return self._mapping.place(display_path(path), path_to_key(path), value, self._limits)
 
-def _skip(entry: WalkEntry, reason: str) -> SkippedItem:
-    return SkippedItem(_display(entry.relative_path or os.curdir), reason)
+    def _open(self, listing: Listing, name: str, directory_fd: int | None) -> int | SkippedItem:
+        if directory_fd is not None:
+            try:
+                return open_untrusted(name, directory_fd)
+            except OSError:
+                pass  # It may be a link, for which the error number depends on the system.
+        real_path = self._walk.resolve(listing.entry(name))
+        if isinstance(real_path, SkippedItem):
+            return real_path
+        return open_below(self._walk.root, real_path)
 
-
-def _display(relative_path: str) -> str:
-    name = escape(os.fsencode(relative_path))
-    if len(name) > _MAX_DISPLAYED_PATH_CHARS:
-        return f"{name[: _MAX_DISPLAYED_PATH_CHARS - 3]}..."
-    return name
+    def _read_value(self, fd: int, path: str) -> bytes | SkippedItem:
+        status = os.fstat(fd)
+        if not stat.S_ISREG(status.st_mode):
+            return skip_path(path, "not a regular file")
+        limit = self._limits.value_bytes
+        value = os.read(fd, min(status.st_size, limit) + 1)
+        if len(value) != status.st_size:  # The file has changed, or the read was cut short.
+            with open(fd, "rb", closefd=False) as file:
+                value += file.read(limit + 1 - len(value))
+        if len(value) > limit:
+            size = max(status.st_size, len(value))
+            return skip_too_large(display_path(path), "value", size, limit)
+        return value

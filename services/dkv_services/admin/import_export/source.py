@@ -5,24 +5,31 @@ from functools import partial
 from pathlib import Path
 
 from dkv._host.files import FileError, input_name, open_input
-from dkv_services.admin.import_export.directory_source import (
+from dkv_services.admin.import_export.directory_source import PRIVATE_KEY_REASON, FileReader
+from dkv_services.admin.import_export.directory_walk import (
+    HIDDEN_TARGET_REASON,
     DirectoryWalk,
-    HiddenEntries,
-    read_directory,
+    Listing,
+    display_path,
 )
 from dkv_services.admin.import_export.json_entries import Base64Fields
 from dkv_services.admin.import_export.json_source import read_json
 from dkv_services.admin.import_export.source_items import (
     KeyMapping,
+    NameSample,
     Remark,
     SizeLimits,
+    SkippedItem,
     SourceError,
     SourceItem,
 )
-from dkv_services.formatting.text import format_count
 
 _NO_FILES_REASON = "the directory contains no files"
 _ONLY_HIDDEN_REASON = "the directory contains no visible files, and hidden ones need --hidden"
+_ADVICE_BY_REASON = {
+    HIDDEN_TARGET_REASON: ", which only --hidden imports",
+    PRIVATE_KEY_REASON: "; to store it anyway, use `dkvctl put KEY --file`",
+}
 
 
 class ImportSource:
@@ -66,15 +73,27 @@ class ImportSource:
             raise FileError(f"{input_name(self._path)}: {error}") from None
 
     def _read_directory(self, limits: SizeLimits) -> Iterator[SourceItem]:
-        walk = DirectoryWalk(self._path, include_hidden=self._include_hidden)
-        self.total = sum(1 for _entry in walk)
-        if walk.hidden.total:
-            yield Remark(_describe_hidden(walk.hidden))
+        # Listing the tree costs little beside reading it. It gives the total, and finds links that
+        # multiply the paths before anything is written.
+        self.total = 0
+        hidden = NameSample()
+        for listing in DirectoryWalk(self._path, include_hidden=self._include_hidden):
+            if isinstance(listing, Listing):
+                self.total += len(listing.files)
+                for name in listing.hidden:
+                    hidden.add(display_path(listing.relative_path + name))
+            else:
+                self.total += 1
+        if hidden.count:
+            entries = hidden.describe("hidden entry", "hidden entries")
+            yield Remark(f"left out {entries}; hidden entries may hold secrets, and need --hidden")
         if not self.total:
-            raise SourceError(_ONLY_HIDDEN_REASON if walk.hidden.total else _NO_FILES_REASON)
-        yield from read_directory(
-            self._path, self._mapping, limits, include_hidden=self._include_hidden
-        )
+            raise SourceError(_ONLY_HIDDEN_REASON if hidden.count else _NO_FILES_REASON)
+        walk = DirectoryWalk(self._path, include_hidden=self._include_hidden)
+        reader = FileReader(walk, self._mapping, limits)
+        for listing in walk:
+            for item in reader.read(listing) if isinstance(listing, Listing) else [listing]:
+                yield _with_advice(item) if isinstance(item, SkippedItem) else item
 
     def _read_file(self, limits: SizeLimits) -> Iterator[SourceItem]:
         name = input_name(self._path)
@@ -88,9 +107,6 @@ class ImportSource:
             yield from read()
 
 
-def _describe_hidden(hidden: HiddenEntries) -> str:
-    count = format_count(hidden.total, "hidden entry", "hidden entries")
-    names = ", ".join(hidden.first_names)
-    if hidden.total > len(hidden.first_names):
-        names += ", ..."
-    return f"left out {count} ({names}); hidden entries may hold secrets, and need --hidden"
+def _with_advice(item: SkippedItem) -> SkippedItem:
+    # Each file has to be dealt with by its name, so none is merely counted in a group.
+    return SkippedItem(item.name, item.reason + _ADVICE_BY_REASON.get(item.reason, ""))

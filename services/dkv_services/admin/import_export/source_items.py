@@ -3,6 +3,9 @@
 from typing import NamedTuple
 
 from dkv._host.text import quote_key
+from dkv_services.formatting.text import format_count
+
+_MAX_SAMPLED_NAMES = 5
 
 
 class SourceError(Exception):
@@ -51,6 +54,25 @@ class Remark(NamedTuple):
 
 
 SourceItem = KeyValue | SkippedItem | LeasedKey | Remark
+
+
+class NameSample:
+    """Counts inputs of one kind, and keeps the names of the first few for a message."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._names: list[str] = []
+
+    def add(self, name: str) -> None:
+        """Count an input. Its name must be escaped for display."""
+        self.count += 1
+        if self.count <= _MAX_SAMPLED_NAMES:
+            self._names.append(name)
+
+    def describe(self, singular: str, plural: str = "") -> str:
+        """Return the count with its noun, and the names, as in `2 keys (a, b)`."""
+        more = ", ..." if self.count > len(self._names) else ""
+        return f"{format_count(self.count, singular, plural)} ({', '.join(self._names)}{more})"
 
 
 class KeyMapping(NamedTuple):

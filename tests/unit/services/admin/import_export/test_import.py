@@ -12,19 +12,23 @@ from typing import Any
 
 import pytest
 
-from dkv_services.admin.import_export.directory_source import read_directory
+from dkv._host.files import FileError
+from dkv_services.admin.import_export import read_ahead
+from dkv_services.admin.import_export.directory_source import FileReader
+from dkv_services.admin.import_export.directory_walk import DirectoryWalk, Listing
 from dkv_services.admin.import_export.read_ahead import ReadAhead
-from dkv_services.admin.import_export.source_items import KeyMapping, SizeLimits, SourceError
+from dkv_services.admin.import_export.source import ImportSource
+from dkv_services.admin.import_export.source_items import KeyMapping, KeyValue, Remark, SizeLimits
 from tests.support.host.platforms import linux_only
 from tests.support.waiting import WAIT_TIMEOUT_S, async_wait_until, wait_until
 
 LIMITS = SizeLimits(key_bytes=20, value_bytes=10)
 
 
-def _walk(directory: Path, prefix: bytes = b"", **options: bool) -> dict[Any, Any]:
+def _walk(directory: Path, prefix: bytes = b"", include_hidden: bool = False) -> dict[Any, Any]:
     """Map each imported key (bytes) to its value, and each skipped name (str) to the reason."""
-    items = read_directory(directory, KeyMapping(prefix), LIMITS, **options)
-    return dict(item[:2] for item in items)
+    items = ImportSource(directory, KeyMapping(prefix), include_hidden=include_hidden).read(LIMITS)
+    return dict(item[:2] for item in items if not isinstance(item, Remark))
 
 
 def _create_files(directory: Path, *names: str) -> None:
@@ -110,12 +114,12 @@ def test_loops_of_linked_directories_are_skipped(tmp_path: Path) -> None:
 def test_links_that_double_the_paths_at_each_level_are_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dkv_services.admin.import_export.directory_source._MAX_PATHS_PER_LINK", 9)
+    monkeypatch.setattr("dkv_services.admin.import_export.directory_walk._MAX_PATHS_PER_LINK", 9)
     for level in range(30):
         (tmp_path / str(level)).mkdir()
         for name in "ab":
             (tmp_path / str(level) / name).symlink_to(f"../{level + 1}")
-    with pytest.raises(SourceError, match="symlink 28/a is reached in more than 9 ways"):
+    with pytest.raises(FileError, match="symlink 28/a is reached in more than 9 ways"):
         _walk(tmp_path)
 
 
@@ -141,7 +145,7 @@ def test_symlinks_are_followed_only_within_the_directory(tmp_path: Path) -> None
         b"file": b"v",
         b"same": b"v",
     }
-    reason = "symlink points outside the directory being imported"
+    reason = "symlink points outside the directory"
     assert results["out"] == results["all"] == results["sibling"] == reason
 
 
@@ -161,6 +165,70 @@ def test_symlink_cannot_hide_its_target_behind_a_loop(tmp_path: Path, target: st
     for name, link_target in links.items():
         (tmp_path / "in" / name).symlink_to(link_target)
     assert set(_walk(tmp_path / "in")) == set(links)
+
+
+@pytest.mark.posix("needs symbolic links")
+@pytest.mark.parametrize("target", ["outside", "in/.hidden"])
+@pytest.mark.parametrize("swapped", ["a", "a/b", "a/b/2"])
+@pytest.mark.parametrize("moment", ["listed", "first read", "resolved"])
+def test_entry_that_becomes_a_link_is_not_followed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, target: str, swapped: str, moment: str
+) -> None:
+    _create_files(tmp_path / "in", "a/b/1", "a/b/2")
+    (tmp_path / "in/a/b/3").symlink_to("2")
+    (tmp_path / target / "a/b").mkdir(parents=True)
+    for name in "123":
+        (tmp_path / target / "a/b" / name).write_bytes(b"secret")
+
+    def swap_if(now: str) -> None:
+        if now == moment and not (tmp_path / "moved").exists():
+            (tmp_path / "in" / swapped).rename(tmp_path / "moved")
+            (tmp_path / "in" / swapped).symlink_to(tmp_path / target / swapped)
+
+    def resolve_and_swap(entry: Any) -> Any:
+        real_path = DirectoryWalk.resolve(walk, entry)
+        swap_if("resolved")
+        return real_path
+
+    walk = DirectoryWalk(tmp_path / "in")
+    *_, listing = walk
+    assert isinstance(listing, Listing)
+    monkeypatch.setattr(walk, "resolve", resolve_and_swap)
+    swap_if("listed")
+    items = FileReader(walk, KeyMapping(), LIMITS).read(listing)
+    first = next(items)
+    swap_if("first read")
+    values = [item.value for item in (first, *items) if isinstance(item, KeyValue)]
+    assert b"secret" not in values
+    assert len(values) < 3
+
+
+@pytest.mark.posix("Windows resolves every path")
+def test_only_directories_and_links_are_resolved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _create_files(tmp_path, "a/1", "a/2")
+    (tmp_path / "a/link").symlink_to("1")
+    resolved = set()
+    resolve = DirectoryWalk.resolve
+
+    def record(walk: DirectoryWalk, entry: Any) -> Any:
+        resolved.add(entry.relative_path)
+        return resolve(walk, entry)
+
+    monkeypatch.setattr(DirectoryWalk, "resolve", record)
+    assert len(_walk(tmp_path)) == 3
+    assert resolved == {"", "a", "a/link"}
+
+
+def test_file_is_read_whole_after_a_short_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "file").write_bytes(b"0123456789")
+    read = os.read
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "read", lambda fd, _size: read(fd, 3))
+        assert _walk(tmp_path) == {b"file": b"0123456789"}
 
 
 @pytest.mark.posix("needs mkfifo")
@@ -205,6 +273,26 @@ def test_items_are_yielded_while_their_source_is_stalled() -> None:
             assert await anext(chunks) == [b"second"]
             with pytest.raises(EOFError):
                 await anext(chunks)
+
+    asyncio.run(asyncio.wait_for(consume(), WAIT_TIMEOUT_S))
+
+
+def test_list_waits_until_it_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(read_ahead, "_FILL_TIMEOUT_S", 2 * WAIT_TIMEOUT_S)
+    has_first = threading.Event()
+    may_continue = threading.Event()
+
+    def read() -> Iterator[bytes]:
+        yield b"1"
+        has_first.set()
+        assert may_continue.wait(WAIT_TIMEOUT_S)
+        yield from (b"2", b"3", b"4")
+
+    async def consume() -> None:
+        with ReadAhead(read(), len, bytes_max=3) as chunks:
+            await async_wait_until(has_first.is_set, "the first item")
+            asyncio.get_running_loop().call_soon(may_continue.set)
+            assert [chunk async for chunk in chunks] == [[b"1", b"2", b"3"], [b"4"]]
 
     asyncio.run(asyncio.wait_for(consume(), WAIT_TIMEOUT_S))
 
