@@ -1,11 +1,9 @@
 """The options that `dkvctl backup`, `dkvctl snapshot`, `dkv restore` and `dkv local` share."""
 
 import os
-import re
 import shlex
 import sys
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime, timedelta
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -13,10 +11,10 @@ from typing import Any, TypeVar, cast
 import click
 
 from dkv._errors import Misconfigured
-from dkv._host.clock import now_ms
 from dkv._host.users import as_caller
 from dkv_cli.output import print_warning
-from dkv_cli.parameter_types import DURATION, FILE, FILE_OR_DIRECTORY, IDENTIFIER, Integer
+from dkv_cli.parameter_types import FILE, FILE_OR_DIRECTORY, IDENTIFIER, Integer
+from dkv_cli.time_types import TIME
 from dkv_services.backup import stores
 from dkv_services.backup.encryption import (
     AgeIdentity,
@@ -52,40 +50,7 @@ class BackupUrl(click.ParamType[str]):
         return FILE_OR_DIRECTORY.shell_complete(ctx, param, incomplete)
 
 
-class RelativeTime(int):
-    """A Unix time in milliseconds that was given as a duration before now."""
-
-
-class Time(click.ParamType[int]):
-    """A time in RFC 3339 format, or a duration before now, such as 10m."""
-
-    name = "time"
-
-    def convert(self, value: Any, param: Any, ctx: Any) -> int:
-        """Return the Unix time in milliseconds."""
-        if isinstance(value, int):
-            return value
-        if value.lower() in ("now", "latest"):
-            hint = "to include the newest changes in the backup, omit this option"
-            self.fail(f"{value!r} is not a valid time; {hint}", param, ctx)
-        # The unit is required, because a bare number could be a Unix time or a revision.
-        if match := re.fullmatch(r"([0-9.]+(?:ms|s|m|h|d))(?: ago)?", value):
-            return RelativeTime(now_ms() - round(DURATION.convert(match[1], param, ctx) * 1_000))
-        try:
-            moment = datetime.fromisoformat(value.upper())
-        except ValueError:
-            examples = "2026-11-24T09:30:00Z, or 10m for ten minutes ago"
-            self.fail(f"{value!r} is not a valid time (examples: {examples})", param, ctx)
-        if moment.tzinfo is None:
-            hint = f"write {moment.isoformat()}Z for UTC, or use an offset such as +01:00"
-            self.fail(f"{value!r} has no time zone; {hint}", param, ctx)
-        if moment.timestamp() < 0:  # Windows cannot format such times.
-            self.fail(f"{value!r} is before 1970; check the year", param, ctx)
-        return (moment - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
-
-
 URL = BackupUrl()
-TIME = Time()
 
 
 def open_store(url: str) -> ObjectStore:

@@ -19,6 +19,7 @@ The implementation, from top to bottom:
     _locks/                        locks and elections
     _watch, _watch_stream, _lease  watches and leases, as coroutines
     _txn, _copy, _results          transactions, and the types that methods return
+    _plans/, _history/, _procedure deployments and reverts; changes over time; how both run
     _tracing, _spans               OpenTelemetry
     _loop_driver                   drives the engine from an event loop
     _engine/                       the non-blocking core: batching, retries, failover and sockets
@@ -55,10 +56,12 @@ from dkv.client._connection_state import ConnectionState
 from dkv.client._engine.calls import DELETE
 from dkv.client._locks.blocking import BaseLock, Election, LeaderPermit, Lock, Permit
 from dkv.client._pipeline import PendingResult, Pipeline
+from dkv.client._plans.plan import AppliedPlan, ChangePlan, SkippedKey
 from dkv.client._results import (
     Deleted,
     Difference,
     Event,
+    HistoryStart,
     LeaseInfo,
     Outcome,
     Page,
@@ -81,6 +84,7 @@ __all__ = [
     "DELETE",  # What the function of `update` returns to delete the key.
     "AccessControl",
     "AccessList",
+    "AppliedPlan",  # The result of a deployment.
     "AsyncAccessControl",
     "AsyncBaseLock",
     "AsyncClient",
@@ -92,6 +96,7 @@ __all__ = [
     "AsyncWatch",
     "BaseLock",
     "CertificateError",
+    "ChangePlan",  # What a deployment or a revert would change.
     "Client",
     "ClusterInfo",
     "Code",
@@ -106,6 +111,7 @@ __all__ = [
     "Do",  # Builds a transaction's operations.
     "Election",
     "Event",
+    "HistoryStart",
     "If",  # Builds a transaction's compares.
     "Invalid",
     "Item",
@@ -128,6 +134,7 @@ __all__ = [
     "Rejected",
     "RequestError",
     "Revocation",
+    "SkippedKey",
     "SpaceRow",  # The storage used under one key prefix.
     "Unavailable",
     "Uncertain",

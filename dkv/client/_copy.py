@@ -4,13 +4,12 @@ from collections.abc import Sequence
 
 from dkv._errors import Code, ConditionFailed
 from dkv._host.text import quote_key
-from dkv._limits import INT_MAX, MAX_TXN_LIST_LENGTH
 from dkv._protocol import ops
 from dkv._protocol.results import Item
 from dkv.client._engine import calls
 from dkv.client._engine.calls import CallSpec
 from dkv.client._results import Outcome
-from dkv.client._txn import Compare, Do, If, if_unchanged, transact
+from dkv.client._txn import Compare, Do, If, abort, if_unchanged, require_all, transact
 
 SINGLE_KEY_ADVICE = "For one key, pass single_key=True."
 
@@ -35,13 +34,8 @@ def copy_if(conditions: Sequence[Compare], op: ops.Copy) -> CallSpec[Outcome]:
 
     The number of keys is the outcome's last result.
     """
-    # One transaction takes too few conditions, so they are spread over nested ones. Each of those
-    # aborts the whole request with a put that expects an impossible revision.
-    abort = Do(ops.Put(op.to, b"", expected=INT_MAX))
-    guards = [
-        Do.txn(conditions[start : start + MAX_TXN_LIST_LENGTH], otherwise=[abort])
-        for start in range(0, len(conditions), MAX_TXN_LIST_LENGTH)
-    ]
+    compares = [part for condition in conditions for part in condition._parts()]
+    guards = map(Do, require_all(compares, abort(op.to)))
     return transact(Do.txn(then=[*guards, Do(op)]))
 
 

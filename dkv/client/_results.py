@@ -2,7 +2,7 @@
 
 All results follow the same rules, which docs/reference/client-behaviour.md promises:
 
-- They are frozen structs, so that a release can add fields. Only `Difference` is a tuple.
+- They are frozen, and not tuples, so that a release can add fields. Only `Difference` is one.
 - `mod_revision` is a key's revision, and `store_revision` the store's. None has a `revision`.
 - A result is false if the call found nothing or did nothing of what it was asked to do.
 """
@@ -87,16 +87,63 @@ class Outcome(Struct, frozen=True):
         )
 
 
-class Difference(NamedTuple):
-    """The states of one key at two revisions. It will always be a pair, so you can unpack it.
-
-    Attributes:
-        old: The item at the first revision, or None if the key did not exist.
-        new: The item at the second revision, or None if the key did not exist.
-    """
-
+class _ItemPair(NamedTuple):
     old: Item | None
     new: Item | None
+
+
+class Difference(_ItemPair):
+    """Two states of one key. It will always be the pair `old, new`, so you can unpack it.
+
+    Attributes:
+        old: The item at the first revision, or None if the key did not exist. In a `ChangePlan`,
+            the current item.
+        new: The item at the second revision, likewise. In a `ChangePlan`, its `value` is what will
+            be written.
+        author: The client that last put or deleted the key, up to the later of the two revisions.
+            It is empty if that is not known, or if the key's lease expired.
+        timestamp_ms: The time of that change, in Unix milliseconds, or 0 if it is not known.
+    """
+
+    author: str = ""
+    timestamp_ms: int = 0
+
+    @property
+    def key(self) -> bytes:
+        """The key."""
+        item = self.old or self.new
+        assert item is not None
+        return item.key
+
+
+def to_difference(
+    old: Item | None, new: Item | None, last: "Item | Event | Difference | None"
+) -> Difference:
+    """Build a difference that has the author and time of the change `last`, if that is known."""
+    difference = Difference(old, new)
+    if last is not None:
+        difference.author = last.author
+        difference.timestamp_ms = last.timestamp_ms
+    return difference
+
+
+class HistoryStart(Struct, frozen=True, gc=False):
+    """Where the cluster's history begins. It is false if nothing has been compacted.
+
+    Attributes:
+        store_revision: The oldest revision that can be read, or 0 if all can.
+        timestamp_ms: The time of that revision, in Unix milliseconds. It is 0 if the node is older
+            than dkv 2.0, or the revision comes from etcd.
+    """
+
+    store_revision: int
+    timestamp_ms: int
+
+    def __bool__(self) -> bool:
+        return self.store_revision != 0
+
+    if not TYPE_CHECKING:
+        revision = MissingAttribute("use `store_revision`")
 
 
 class Page(Struct, frozen=True, gc=False):

@@ -11,7 +11,7 @@ For example:
 The functions at the end serve the client methods that may need a transaction.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from random import Random
 from typing import Any, NamedTuple, NoReturn, TypeVar, Unpack
@@ -19,7 +19,13 @@ from typing import Any, NamedTuple, NoReturn, TypeVar, Unpack
 from msgspec.structs import replace
 
 from dkv._errors import Code, Invalid
-from dkv._limits import KIB, MAX_LEASE_ID, MAX_TXN_DEPTH, MAX_TXN_LIST_LENGTH, MS, take_within_size
+from dkv._limits import (
+    INT_MAX,
+    MAX_LEASE_ID,
+    MAX_TXN_DEPTH,
+    MAX_TXN_LIST_LENGTH,
+    MS,
+)
 from dkv._protocol import ops
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.results import BranchResult, Item, TxnResult
@@ -28,11 +34,9 @@ from dkv.client._engine import calls
 from dkv.client._engine.calls import OMITTED, CallSpec, HasId, Key, as_bytes, encode, lease_id
 from dkv.client._engine.grouping import PUTS, UNBATCHED, WRITES, CallResult
 from dkv.client._engine.page_options import PageOptions
-from dkv.client._results import Deleted, Difference, Outcome, Page, Response, Written
+from dkv.client._results import Deleted, Outcome, Page, Response, Written
 
 T = TypeVar("T")
-
-_MAX_REVERT_BYTES_PER_TXN = 256 * KIB
 
 
 class Compare:
@@ -589,33 +593,31 @@ def compare_and_swap(
     return CallSpec(call.op, parse, kind=call.kind)
 
 
-def revert(changes: list[Difference], start: int) -> CallSpec[Outcome]:
-    """Build a transaction that undoes as many changes as fit, beginning at index `start`.
-
-    It has one operation per change, and fails if any of their keys has changed again.
-    """
-    candidates = changes[start : start + MAX_TXN_LIST_LENGTH]
-    when = []
-    then = []
-    for change in take_within_size(_MAX_REVERT_BYTES_PER_TXN, candidates, _revert_size):
-        key = _changed_key(change)
-        when.append(if_unchanged(key, change.new))
-        then.append(Do.put(key, change.old.value) if change.old else Do.delete(key))
-    return transact(Do.txn(when, then))
-
-
 def if_unchanged(key: Key, item: Item | None) -> Compare:
     """Require that a key is still as it was read. None stands for a missing key."""
     return If.mod_revision(key) == (item.mod_revision if item else 0)
 
 
-def _changed_key(change: Difference) -> bytes:
-    item = change.old or change.new
-    assert item is not None
-    return item.key
+def abort(key: bytes) -> ops.Operation:
+    """Return an operation that fails a whole transaction. The caller must be able to write `key`.
+
+    A false condition would only choose the other branch of its own, nested transaction.
+    """
+    return ops.Delete(key, expected=INT_MAX)
 
 
-def _revert_size(change: Difference) -> int:
-    """Return the bytes needed to undo a change. The key is in the condition and in the write."""
-    old_value = change.old.value if change.old else None
-    return 2 * len(_changed_key(change)) + len(old_value or b"")
+def require_all(compares: Sequence[TxnCompare], failure: ops.Operation) -> list[TxnBody]:
+    """Spread any number of comparisons over nested transactions that otherwise run `failure`."""
+    return [TxnBody(group, otherwise=(failure,)) for group in _groups(compares)]
+
+
+def in_groups(operations: Sequence[ops.Operation | TxnBody]) -> TxnBody:
+    """Return a transaction of more operations than one branch takes, nested as necessary."""
+    while len(operations) > MAX_TXN_LIST_LENGTH:
+        operations = [TxnBody(then=group) for group in _groups(operations)]
+    return TxnBody(then=tuple(operations))
+
+
+def _groups(parts: Sequence[T]) -> list[tuple[T, ...]]:
+    starts = range(0, len(parts), MAX_TXN_LIST_LENGTH)
+    return [tuple(parts[start : start + MAX_TXN_LIST_LENGTH]) for start in starts]

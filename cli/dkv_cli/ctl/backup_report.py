@@ -4,10 +4,10 @@ import click
 
 from dkv_actors.core.kv.version import Version
 from dkv_cli.output import print_rows
-from dkv_services.backup.audit_trail import event_kind
 from dkv_services.backup.catalog import RestorableRange, Timeline
 from dkv_services.backup.coverage import Problem, Span, find_missing_objects, find_spans
 from dkv_services.backup.verification import Verification
+from dkv_services.change_filter import event_kind
 from dkv_services.formatting.json_values import JsonObject
 from dkv_services.formatting.text import (
     escape,

@@ -16,7 +16,6 @@ from dkv._security.trust_file import Trust, load_trust
 from dkv_actors.runtime.process.join_client import PeerCredentials
 from dkv_cli.backup_options import (
     URL,
-    RelativeTime,
     check_target,
     identity_files_option,
     load_identities,
@@ -30,6 +29,7 @@ from dkv_cli.node.quota_option import quota_option
 from dkv_cli.node.reset_options import AccessReset, pop_reset_options, reset_options
 from dkv_cli.node.restore_output import print_result, show_progress
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER
+from dkv_cli.time_types import RelativeTime
 from dkv_services.backup.newer_timelines import TimelineCheck
 from dkv_services.backup.restore_point import RestoreTarget
 from dkv_services.backup.snapshot_files import snapshot_name

@@ -5,6 +5,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Callable, Iterable, Sequence
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from random import Random, SystemRandom
 from typing import TypeVar, Unpack
@@ -25,12 +26,13 @@ from dkv._host.text import quote_key
 from dkv._limits import MAX_TXN_KEYS
 from dkv._protocol import ops
 from dkv._protocol.access import AccessList
-from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.ranges import KeyRange, end_of_prefix
 from dkv._protocol.results import DeleteRangeResult, Item, SpaceRow, add_space
 from dkv._protocol.status import ClusterInfo, NodeStatus
 from dkv._protocol.txn import TxnBody
 from dkv.client import _copy
 from dkv.client import _txn as txn
+from dkv.client._concurrency.callbacks import client_logger
 from dkv.client._engine import calls
 from dkv.client._engine.calls import (
     DELETE,
@@ -46,11 +48,18 @@ from dkv.client._engine.calls import (
     as_bytes,
 )
 from dkv.client._engine.page_options import PageOptions
+from dkv.client._history import bounds, net, times
+from dkv.client._history.backwards import BackwardHistory
+from dkv.client._plans import commit, planning
+from dkv.client._plans.plan import AppliedPlan, ChangePlan
+from dkv.client._plans.planning import Values
+from dkv.client._procedure import Procedure
 from dkv.client._results import (
     LazyResults,
     Deleted,
     Difference,
     Event,
+    HistoryStart,
     LeaseInfo,
     Outcome,
     Page,
@@ -60,6 +69,10 @@ from dkv.client._results import (
 from dkv.client._txn import Compare, Do, If
 
 T = TypeVar("T")
+
+
+def _key_range(prefix: Key, single_key: bool) -> KeyRange:
+    return (KeyRange.only if single_key else KeyRange.under)(as_bytes(prefix))
 
 
 class SyncMethods(ABC):
@@ -517,10 +530,78 @@ class SyncMethods(ABC):
         build_call = partial(calls.history, key, consistency or self.consistency)
         return LazyResults(self._paginate(build_call, timeout))
 
+    def history_prefix(
+        self,
+        prefix: Key,
+        *,
+        since_revision: int = 0,
+        until_revision: int | None = None,
+        timeout: float | None = None,
+    ) -> Iterator[Event]:
+        """Iterate over the changes under a prefix that have not been compacted.
+
+        As in `history`, the oldest are the values that the keys had where the history begins.
+        `history_start` tells whether there were earlier ones.
+
+        Args:
+            prefix: The prefix.
+            since_revision: Return only the changes after this revision.
+            until_revision: Return only the changes up to this revision, inclusive.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            An iterator of put and delete events, newest first.
+        """
+        history = BackwardHistory(
+            as_bytes(prefix), since_revision, until_revision, self.consistency
+        )
+        return LazyResults(self._read_backwards(history, timeout))
+
+    def _read_backwards(self, history: BackwardHistory, timeout: float | None) -> Iterator[Event]:
+        while events := self._run(history.read(), timeout):
+            for event in events:
+                yield event
+
+    def history_start(
+        self, prefix: Key, *, single_key: bool = False, timeout: float | None = None
+    ) -> HistoryStart:
+        """Find out where the history begins. All keys share it, and so push each other out.
+
+        Args:
+            prefix: Any prefix that the client may read.
+            single_key: Take `prefix` as the name of a single key.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            The oldest revision and its time. The result is false if nothing has been compacted.
+        """
+        keys = _key_range(prefix, single_key)
+        return (self._run(bounds.read_bounds(keys, self.consistency), timeout)).start
+
+    def revision_at(
+        self, prefix: Key, time: datetime, *, single_key: bool = False, timeout: float | None = None
+    ) -> int:
+        """Find a revision at which the keys under a prefix were as they were at a given time.
+
+        Args:
+            prefix: The prefix. The result says nothing about other keys.
+            time: The time by the leader's clock. It needs a time zone.
+            single_key: Take `prefix` as the name of a single key.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            The revision before the first later change, or without one, the current revision.
+
+        Raises:
+            Compacted: The history begins after that time, or the node cannot show that it does not.
+        """
+        keys = _key_range(prefix, single_key)
+        return self._run(times.find_revision(keys, time, self.consistency), timeout)
+
     def diff(
         self, prefix: Key, first: int, second: int = 0, *, timeout: float | None = None
     ) -> Iterator[Difference]:
-        """Compare the keys under a prefix at two revisions.
+        """Compare the keys under a prefix at two revisions. Only the changed keys are read.
 
         Args:
             prefix: The prefix.
@@ -534,45 +615,15 @@ class SyncMethods(ABC):
         Raises:
             Compacted: One of the revisions has been compacted.
         """
-        return LazyResults(self._diff(prefix, first, second, self.consistency, timeout))
+        return LazyResults(self._diff(prefix, first, second, timeout))
 
     def _diff(
-        self, prefix: Key, first: int, second: int, consistency: str, timeout: float | None
+        self, prefix: Key, first: int, second: int, timeout: float | None
     ) -> Iterator[Difference]:
-        """Merge the sorted keys of both revisions, keeping only one page of each in memory."""
         calls.check_revision(first)
-        old_items = self._list_at(prefix, first, consistency, timeout)
-        new_items = self._list_at(prefix, second, consistency, timeout)
-        old = next(old_items, None)
-        new = next(new_items, None)
-        while old or new:
-            if old and new and old.key == new.key:
-                if old.value != new.value or old.lease != new.lease:
-                    yield Difference(old, new)
-                old = next(old_items, None)
-                new = next(new_items, None)
-            elif old and (new is None or old.key < new.key):
-                yield Difference(old, None)
-                old = next(old_items, None)
-            else:
-                yield Difference(None, new)
-                new = next(new_items, None)
-
-    def _list_at(
-        self, prefix: Key, revision: int, consistency: str, timeout: float | None
-    ) -> Iterator[Item]:
-        """Yield the items under a prefix as of a revision, with all their metadata."""
-        page = self.page(
-            prefix, revision=revision, full=True, consistency=consistency, timeout=timeout
-        )
-        while True:
-            for item in page.items:
-                yield item
-            if not page.token:
-                return
-            page = self.page(
-                prefix, token=page.token, full=True, consistency=consistency, timeout=timeout
-            )
+        procedure = net.diff(as_bytes(prefix), first, second, self.consistency)
+        for difference in self._run(procedure, timeout):
+            yield difference
 
     def revert(self, key: Key, revision: int, *, timeout: float | None = None) -> Written:
         """Restore a key to its state at an earlier revision, with a new put or delete.
@@ -592,7 +643,7 @@ class SyncMethods(ABC):
         """
         calls.check_revision(revision)
         with before_write():
-            old = self.get(key, consistency=LINEARIZABLE, revision=revision, timeout=timeout)
+            old = self._run(bounds.get_at(as_bytes(key), revision), timeout)
         item = self.get(key, consistency=LINEARIZABLE, timeout=timeout)
         value = old.value if old else None
         lease = old.lease if old else 0
@@ -612,8 +663,8 @@ class SyncMethods(ABC):
     def revert_prefix(self, prefix: Key, revision: int, *, timeout: float | None = None) -> int:
         """Restore the keys under a prefix to their state at an earlier revision.
 
-        Keys that had or have a lease are skipped. The keys are written in atomic batches of up to
-        128 keys or 256 KiB.
+        This is `plan_revert` and `apply_plan` in one call. If the changes do not fit into one
+        revision, it logs a warning, and then writes them in several.
 
         Args:
             prefix: The prefix, such as "config/", or a `RawPrefix`.
@@ -630,25 +681,146 @@ class SyncMethods(ABC):
             Uncertain: Some keys may have been reverted. Repeat the call to revert the rest.
         """
         calls.check_revision(revision)
-        prefix = calls.as_prefix(prefix, "For one key, use `revert`.")
+        calls.as_prefix(prefix, "For one key, use `revert`.")
         with before_write():
-            changes = [
-                change
-                for change in self._diff(prefix, revision, 0, LINEARIZABLE, timeout)
-                if not any(item and item.lease for item in (change.old, change.new))
-            ]
-        count = 0
-        while count < len(changes):
-            with after_change(f"reverting {count:,} of {len(changes):,} keys" if count else ""):
-                outcome = self._call(txn.revert(changes, start=count), timeout)
-                if not outcome:
-                    raise ConditionFailed(
-                        Code.CONDITION_FAILED,
-                        f"another client modified a key under {quote_key(prefix)} during the "
-                        "revert; check its value and retry",
-                    )
-            count += len(outcome.results)
-        return count
+            plan = self.plan_revert(prefix, revision, timeout=timeout)
+        if not plan.is_atomic:
+            client_logger().warning(
+                "reverting %d keys under %s is not atomic: they do not fit into one revision",
+                len(plan.changes),
+                quote_key(plan.prefix),
+            )
+        return (self.apply_plan(plan, timeout=timeout)).count
+
+    def plan_revert(
+        self,
+        prefix: Key,
+        revision: int,
+        *,
+        author: str | None = None,
+        single_key: bool = False,
+        timeout: float | None = None,
+    ) -> ChangePlan:
+        """Work out how to restore the keys under a prefix to their state at an earlier revision.
+
+        Keys that had or have a lease are skipped. Hidden keys, such as a queue's, are restored. The
+        plan is atomic if it changes at most 4,096 keys, and fits into one request.
+
+        Args:
+            prefix: The prefix, such as "config/", or a `RawPrefix`.
+            revision: The revision to restore.
+            author: Undo only this client's changes. A key that another has changed afterwards is
+                skipped, and what others wrote before is kept.
+            single_key: Take `prefix` as the name of a single key.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            The plan, for `apply_plan`.
+
+        Raises:
+            Compacted: The revision has been compacted.
+            Invalid: `prefix` is a bare name, such as "config".
+        """
+        calls.check_revision(revision)
+        if not isinstance(author, str | None):
+            raise TypeError(f"`author` must be a str, not {type(author).__name__}")
+        if not single_key:
+            prefix = calls.as_prefix(prefix, _copy.SINGLE_KEY_ADVICE)
+        keys = _key_range(prefix, single_key)
+        return self._run(planning.plan_revert(keys, revision, author), timeout)
+
+    # -- deployments ------------------------------------------------------------------------------
+    def apply(
+        self,
+        prefix: Key,
+        values: Values,
+        *,
+        if_revision: int = OMITTED,
+        exclude: Prefixes = (),
+        timeout: float | None = None,
+    ) -> AppliedPlan:
+        """Make the keys under a prefix equal to a mapping, in one revision or not at all.
+
+        This is `plan_apply` and `apply_plan` in one call. It deletes the keys that `values` lacks.
+
+        Args:
+            prefix: The prefix, which must end in "/".
+            values: The whole keys, each beginning with `prefix`, and their values.
+            if_revision: Fail if the prefix has changed since this revision.
+            exclude: Shell patterns for further keys and folders to leave alone, such as "*.md".
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            The number of changed keys, and their revision. It is false if nothing differed.
+
+        Raises:
+            ConditionFailed: A key changed concurrently or since `if_revision`. Nothing was written.
+            Invalid: As for `plan_apply`.
+        """
+        with before_write():
+            plan = self.plan_apply(
+                prefix, values, if_revision=if_revision, exclude=exclude, timeout=timeout
+            )
+        return self.apply_plan(plan, timeout=timeout)
+
+    def plan_apply(
+        self,
+        prefix: Key,
+        values: Values,
+        *,
+        if_revision: int = OMITTED,
+        exclude: Prefixes = (),
+        timeout: float | None = None,
+    ) -> ChangePlan:
+        """Work out how to make the keys under a prefix equal to a mapping. This only reads.
+
+        Leased keys, the records of schedules, and hidden names such as "emails/.jobs/1" are left
+        alone, and do not count as changes of the prefix.
+
+        Args:
+            prefix: The prefix, which must end in "/".
+            values: The whole keys, each beginning with `prefix`, and their values.
+            if_revision: Fail if the prefix has changed since this revision. If that is compacted,
+                also fail if the plan would create a key, which someone may have deleted since.
+            exclude: Shell patterns for further keys and folders to leave alone, such as "*.md".
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            The plan, for `apply_plan`. It is false if nothing differs.
+
+        Raises:
+            ConditionFailed: The prefix has changed since `if_revision`.
+            Invalid: `values` is empty, or one of its keys is outside the prefix, leased or a
+                schedule's record. Or there are more than 2,000 keys, or one request of changes.
+        """
+        if if_revision is not OMITTED:
+            calls.check_revision(if_revision, "if_revision")
+        procedure = planning.plan_apply(
+            as_bytes(prefix),
+            values,
+            None if if_revision is OMITTED else if_revision,
+            map(as_bytes, calls.list_prefixes(exclude)),
+        )
+        return self._run(procedure, timeout)
+
+    def apply_plan(self, plan: ChangePlan, *, timeout: float | None = None) -> AppliedPlan:
+        """Write exactly the changes of a plan, provided that it is still up to date.
+
+        Args:
+            plan: The result of `plan_apply` or `plan_revert`.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            The number of changed keys, and their revision.
+
+        Raises:
+            ConditionFailed: A key has changed since the plan was made. Nothing was written.
+            Uncertain: The plan may have been applied, or if it is not atomic, a part of it. Make a
+                new plan to find out.
+        """
+        if not isinstance(plan, ChangePlan):
+            raise TypeError(f"`plan` must be a ChangePlan, not {type(plan).__name__}")
+        return self._run(commit.commit(plan), timeout)
 
     # -- leases without automatic renewal --------------------------------------------------------
     def lease_grant(self, ttl: float, *, timeout: float | None = None) -> int:
@@ -834,6 +1006,19 @@ class SyncMethods(ABC):
             if not page.token:
                 return
             token = page.token
+
+    def _run(self, procedure: Procedure[T], timeout: float | None) -> T:
+        """Make the calls that a procedure asks for, and return its result."""
+        try:
+            requests = next(procedure)
+            while True:
+                if len(requests) == 1:
+                    requests = procedure.send([self._try_call(requests[0], timeout)])
+                else:
+                    requests = procedure.send(self._call_batch(requests, timeout))
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
 
     def _call_batch(
         self, requests: Sequence[CallSpec[T]], timeout: float | None

@@ -76,7 +76,7 @@ class ClientLog:
         """Return whether the application has configured logging for this level."""
         if "logging" not in sys.modules:
             return False
-        return _logger().hasHandlers() and level >= _logger().getEffectiveLevel()
+        return client_logger().hasHandlers() and level >= client_logger().getEffectiveLevel()
 
     def write(self, level: int, message: str, *args: object) -> None:
         """Queue a record. The arguments are those of `logging.log`."""
@@ -84,11 +84,12 @@ class ClientLog:
         if level == DEBUG and self._queue.worker_id == thread_id():
             return
         if self.is_enabled(level):
-            self._queue.submit(partial(_logger().log, level, message, *args))
+            self._queue.submit(partial(client_logger().log, level, message, *args))
 
 
 @cache
-def _logger() -> "Logger":
+def client_logger() -> "Logger":
+    """Return the client's logger. `logging` loads slowly, and most commands never need it."""
     import logging
 
     return logging.getLogger("dkv.client")

@@ -175,12 +175,12 @@ def check_on_lost(on_lost: object) -> None:
         check_callback("on_lost", on_lost)
 
 
-def check_revision(revision: int) -> None:
+def check_revision(revision: int, name: str = "revision") -> None:
     """Require a positive integer, because a node would interpret 0 as the latest revision."""
     if not isinstance(revision, int):
-        raise TypeError(f"`revision` must be an int, not {revision!r}")
+        raise TypeError(f"`{name}` must be an int, not {revision!r}")
     if revision < 1:
-        raise Invalid(Code.BAD_REQUEST, f"`revision` must be at least 1, not {revision}")
+        raise Invalid(Code.BAD_REQUEST, f"`{name}` must be at least 1, not {revision}")
 
 
 class _Omitted:

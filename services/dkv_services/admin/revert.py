@@ -1,45 +1,28 @@
-"""Work out what reverting keys to an earlier revision would change."""
+"""Work out what reverting one key to an earlier revision would change."""
 
-from typing import NamedTuple
-
-from dkv.client import Client, Item
+from dkv.client import Client, Compacted, Difference
+from dkv.client._history.bounds import compacted_error
+from dkv.client._results import to_difference
 from dkv_services.formatting.text import escape, format_lease_id
 from dkv_services.tool_errors import NotFoundError, PreconditionError
 
 
-class KeyRevert(NamedTuple):
-    """The effect of a revert on one key.
-
-    Attributes:
-        current: The key now, or None if it does not exist.
-        target: The key at the earlier revision, or None if it did not exist.
-    """
-
-    current: Item | None
-    target: Item | None
-
-
-class RevertPlan(NamedTuple):
-    """The effect of a revert.
-
-    Attributes:
-        changes: The keys that would change.
-        leased_count: How many keys differ, but are skipped because they have or had a lease.
-    """
-
-    changes: list[KeyRevert]
-    leased_count: int = 0
-
-
-def plan_key_revert(client: Client, key: bytes, revision: int) -> RevertPlan:
-    """Return what `Client.revert` would change.
+def plan_key_revert(client: Client, key: bytes, revision: int) -> Difference | None:
+    """Return the current item and the one that `Client.revert` would write, unless they are equal.
 
     Raises:
+        Compacted: The revision has been compacted.
         NotFoundError: The key exists neither now nor at `revision`.
         PreconditionError: The key would lose its lease, or its earlier lease no longer exists.
     """
     current = client.get(key)
-    target = client.get(key, revision=revision)
+    try:
+        target = client.get(key, revision=revision)
+    except Compacted:
+        start = client.history_start(key, single_key=True)
+        if revision < start.store_revision:
+            raise compacted_error(f"revision {revision}", start) from None
+        raise
     if not current and not target:
         raise NotFoundError(
             f'key "{escape(key)}" does not exist now and did not exist at revision {revision}; '
@@ -58,17 +41,5 @@ def plan_key_revert(client: Client, key: bytes, revision: int) -> RevertPlan:
             f"expired or been revoked; {hint}"
         )
     if current and target and current.value == target.value and current.lease == target.lease:
-        return RevertPlan(changes=[])
-    return RevertPlan([KeyRevert(current, target)])
-
-
-def plan_prefix_revert(client: Client, prefix: bytes, revision: int) -> RevertPlan:
-    """Return what `Client.revert_prefix` would change."""
-    changes = []
-    leased_count = 0
-    for target, current in client.diff(prefix, revision):
-        if (current and current.lease) or (target and target.lease):
-            leased_count += 1
-        else:
-            changes.append(KeyRevert(current, target))
-    return RevertPlan(changes, leased_count)
+        return None
+    return to_difference(current, target, current or next(client.history(key), None))

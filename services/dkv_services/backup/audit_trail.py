@@ -5,68 +5,14 @@ gap, the uncompacted history in the next base fills in. Whatever remains is repo
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from enum import StrEnum
 from itertools import chain, groupby
 from operator import attrgetter
-from typing import NamedTuple
 
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.catalog import BackupObject, Timeline
 from dkv_services.backup.coverage import Span, SpanStatus, absent_spans
 from dkv_services.backup.repository import ObjectError, Repository
-
-
-class EventKind(StrEnum):
-    """What happened to a key."""
-
-    PUT = "put"
-    DELETE = "delete"
-    EXPIRE = "expire"  # The key was deleted because its lease expired.
-    REVOKE = "revoke"  # The key was deleted because a client revoked its lease.
-
-
-def event_kind(version: Version) -> EventKind:
-    """Return the kind of change that created a version."""
-    if version.value is not None:
-        return EventKind.PUT
-    if not version.lease:
-        return EventKind.DELETE
-    return EventKind.REVOKE if version.author else EventKind.EXPIRE
-
-
-class ChangeFilter(NamedTuple):
-    """The conditions that a change must meet. By default, all changes do.
-
-    Attributes:
-        prefix: The start of the key.
-        author: The principal that made the change.
-        events: The accepted `EventKind` values, or none for all.
-        since_ms: The earliest Unix time, inclusive.
-        until_ms: The latest Unix time, inclusive.
-        since_revision: The revision after which to start.
-    """
-
-    prefix: bytes = b""
-    author: str | None = None
-    events: tuple[str, ...] = ()
-    since_ms: int | None = None
-    until_ms: int | None = None
-    since_revision: int | None = None
-
-    def matches(self, version: Version) -> bool:
-        """Return whether a version meets all conditions other than `since_revision`."""
-        return (
-            version.key.startswith(self.prefix)
-            and self.author in (None, version.author)
-            and (not self.events or event_kind(version) in self.events)
-            and self.overlaps(version.timestamp_ms, version.timestamp_ms)
-        )
-
-    def overlaps(self, first_ms: float, last_ms: float) -> bool:
-        """Return whether any of the Unix times in an inclusive range is accepted."""
-        return (self.since_ms is None or self.since_ms <= last_ms) and (
-            self.until_ms is None or first_ms <= self.until_ms
-        )
+from dkv_services.change_filter import ChangeFilter
 
 
 class AuditTrail:

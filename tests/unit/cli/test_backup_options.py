@@ -4,7 +4,8 @@ import click
 import pytest
 
 from dkv._errors import Misconfigured
-from dkv_cli.backup_options import TIME, resolve_recipients
+from dkv_cli.backup_options import resolve_recipients
+from dkv_cli.time_types import TIME
 from dkv_services.backup.encryption import AgeIdentity
 
 
@@ -12,7 +13,7 @@ from dkv_services.backup.encryption import AgeIdentity
     "text", ["1970-01-01T00:00:01.001Z", "1970-01-01 01:00:01.001+01:00", "10m", "600s ago"]
 )
 def test_times_are_exact(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
-    monkeypatch.setattr("dkv_cli.backup_options.now_ms", lambda: 601_001)
+    monkeypatch.setattr("dkv_cli.time_types.now_ms", lambda: 601_001)
     assert TIME(text) == 1_001
 
 

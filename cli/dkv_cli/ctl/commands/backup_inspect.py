@@ -11,7 +11,6 @@ import click
 
 from dkv._host.output_files import open_output
 from dkv_cli.backup_options import (
-    TIME,
     URL,
     check_target,
     identity_option,
@@ -27,15 +26,17 @@ from dkv_cli.ctl.backup_report import (
     verification_to_json,
 )
 from dkv_cli.ctl.commands.export import print_export_summary
+from dkv_cli.ctl.filter_options import build_filter, change_filter_options
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import format_json, print_note, print_warning, write_raw
 from dkv_cli.parameter_types import BYTES, FILE
 from dkv_cli.progress import ProgressBar
+from dkv_cli.time_types import TIME
 from dkv_services.admin.import_export.backup_exporter import read_prefix
 from dkv_services.admin.import_export.exporter import refuse_empty_replacement
 from dkv_services.backup.ancestry import choose_timeline
-from dkv_services.backup.audit_trail import AuditTrail, ChangeFilter, EventKind
+from dkv_services.backup.audit_trail import AuditTrail
 from dkv_services.backup.catalog import Timeline
 from dkv_services.backup.coverage import Span, SpanStatus
 from dkv_services.backup.encryption import AgeIdentity
@@ -122,27 +123,7 @@ def verify(
 @click.option(
     "--prefix", type=BYTES, default=b"", metavar="PREFIX", help="Show only keys with this prefix."
 )
-@click.option("--author", metavar="NAME", help="Show only the changes by this client.")
-@click.option(
-    "--event",
-    "events",
-    type=click.Choice([kind.value for kind in EventKind]),
-    multiple=True,
-    help="Show only this kind of change. Can be repeated.",
-)
-@click.option(
-    "--since",
-    "since_ms",
-    type=TIME,
-    help="Start at this time, such as 2026-11-24T09:30:00Z, or 10m for ten minutes ago.",
-)
-@click.option("--until", "until_ms", type=TIME, help="Show no changes after this time.")
-@click.option(
-    "--since-revision",
-    type=click.IntRange(0),
-    metavar="N",
-    help="Start after revision N, for example the last one that an earlier run printed.",
-)
+@change_filter_options(TIME)
 @click.option("--values", is_flag=True, help="Include the values, which may be secret.")
 @identity_option
 @timeline_option
@@ -157,9 +138,7 @@ def log(
     A line with the event "gap" or "missing" stands for changes that the backup lacks. After
     "missing", which means that the backup is damaged, the command exits with code 8.
     """
-    wanted = ChangeFilter(**filters)
-    if wanted.since_ms and wanted.until_ms and wanted.since_ms > wanted.until_ms:
-        raise click.UsageError("--since is later than --until; swap the two times")
+    wanted = build_filter(**filters)
     repository = _open_repository(url, identities)
     selected = choose_timeline(
         repository, _select_timelines(repository, timeline), None, RestoreTarget()

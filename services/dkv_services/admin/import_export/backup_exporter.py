@@ -11,7 +11,6 @@ from dkv._host.text import quote_key
 from dkv_actors.core.kv.version import Version
 from dkv_services.admin.import_export.export_format import ExportWriter
 from dkv_services.admin.import_export.exporter import ExportResult
-from dkv_services.backup.audit_trail import EventKind, event_kind
 from dkv_services.backup.catalog import BackupObject, Timeline
 from dkv_services.backup.chain import verify_chain
 from dkv_services.backup.repository import Repository
@@ -21,6 +20,7 @@ from dkv_services.backup.restore_point import (
     RestoreTarget,
     read_point,
 )
+from dkv_services.change_filter import EventKind, event_kind
 from dkv_services.formatting.text import format_count
 
 

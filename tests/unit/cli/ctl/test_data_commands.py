@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import patch
@@ -389,8 +390,12 @@ def test_prefix_revert_matches_its_dry_run_and_can_be_undone(ctl: Ctl) -> None:
     ):
         ctl.run(line)
     before = ctl.keys()
-    assert ctl.lines("diff c/ 3 6") == ["~ c/a  2 → 4  1 → 2", "- c/b  3  1", "+ c/c  6  1"]
-    assert ctl.lines("revert c/ 3 --prefix --dry-run") == ctl.lines("diff c/ 6 3")
+    assert [re.sub(r"\d+s ago", "AGO", line) for line in ctl.lines("diff c/ 3 6")] == [
+        "~ c/a  2 → 4  by insecure, AGO  1 → 2",
+        "- c/b  3  by insecure, AGO  1",
+        "+ c/c  6  by insecure, AGO  1",
+    ]
+    assert ctl.json("revert c/ 3 --prefix --dry-run") == ctl.json("diff c/ 6 3")
     assert ctl.keys() == before
     assert "add --prefix" in ctl.run("revert c/ 3", Exit.NOT_FOUND).stderr
     assert "add --yes to delete " in ctl.run("revert c/ 3 --prefix", Exit.USAGE).stderr

@@ -2,12 +2,12 @@
 
 import asyncio
 from collections.abc import Callable
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import pytest
 
-from dkv._errors import Code, ConditionFailed
-from dkv.client import AsyncClient, Client, Difference, Item, RequestError, Unavailable, Uncertain
+from dkv._errors import Code
+from dkv.client import AsyncClient, Client, RequestError, Unavailable, Uncertain
 from dkv.client._results import Response
 from dkv.testing import MemoryCluster
 
@@ -42,24 +42,6 @@ def test_delete_reports_its_earlier_batches() -> None:
 
 def test_delete_that_has_changed_nothing_is_rejected() -> None:
     assert failure_of(lambda kv: kv.delete_prefix("a"), batch(0), DISK_LOW) is DISK_LOW
-
-
-def revert_two_keys(kv: Client) -> None:
-    changes = [Difference(None, Mock(Item, key=key, lease=0)) for key in (b"a1", b"a2")]
-    with patch.object(kv, "_diff", return_value=changes), patch("dkv.client._txn.revert"):
-        kv.revert_prefix("a/", 1)
-
-
-@pytest.mark.parametrize(
-    ("second", "code"), [(DISK_LOW, Code.DISK_LOW), (False, Code.CONDITION_FAILED)]
-)
-def test_revert_reports_its_earlier_batches(second: object, code: Code) -> None:
-    error = failure_of(revert_two_keys, Mock(results=[None]), second)
-    assert_partial(error, code, "reverting 1 of 2 keys")
-
-
-def test_revert_that_has_changed_nothing_is_rejected() -> None:
-    assert isinstance(failure_of(revert_two_keys, False), ConditionFailed)
 
 
 def test_removal_reports_its_earlier_prefixes() -> None:

@@ -53,6 +53,7 @@ def test_a_field_name_has_one_type_and_none_is_a_plain_revision() -> None:
         "create_revision",
         "mod_revision",
         "store_revision",
+        "undo_revision",
     }
 
 
@@ -139,7 +140,7 @@ def test_result_is_false_if_the_call_found_or_did_nothing(
     assert call(kv, "present")
 
 
-@pytest.mark.parametrize("name", ["list", "history", "diff", "leases"])
+@pytest.mark.parametrize("name", ["list", "history", "history_prefix", "diff", "leases"])
 def test_iterators_have_no_truth_value(cluster: MemoryCluster, name: str) -> None:
     arguments = {"diff": ("k", 1), "leases": ()}.get(name, ("k",))
     for kv, advice in ((cluster.client(), "list"), (cluster.async_client(), "async for")):

@@ -1,0 +1,74 @@
+"""The names under a prefix that a deployment leaves alone, in its source and in the cluster."""
+
+import re
+from collections.abc import Iterable
+from fnmatch import translate
+from typing import Literal, NamedTuple
+
+from dkv._protocol.ranges import KeyRange
+
+Reason = Literal["hidden", "excluded"]
+
+
+class NamesLeftAlone(NamedTuple):
+    """A range of keys that are all left alone, and why."""
+
+    keys: KeyRange
+    reason: Reason
+
+
+class NameFilter:
+    """Finds the hidden and the excluded names.
+
+    A name is hidden if a part of its path below the prefix starts with a dot, as in the keys of a
+    queue. A pattern excludes the keys and folders whose path below the prefix it matches. As in
+    .gitignore, it may also match the last part of that path, unless it starts with "/".
+
+    Args:
+        prefix: The prefix.
+        exclude: Shell patterns, in which `*` also matches "/".
+    """
+
+    def __init__(self, prefix: bytes, exclude: Iterable[bytes] = ()) -> None:
+        self._prefix = prefix
+        patterns = [_decode(form) for pattern in exclude for form in _forms(pattern, prefix)]
+        self._pattern = re.compile("|".join(map(translate, patterns))) if patterns else None
+
+    def leaves_alone(self, key: bytes) -> Reason | Literal[""]:
+        """Return why a key, or a folder that ends in "/", is left alone, or "" if it is not."""
+        found = self.find(key)
+        return found.reason if found else ""
+
+    def find(self, key: bytes) -> NamesLeftAlone | None:
+        """Return the widest range around a key that is left alone, or None if the key is not."""
+        start = len(self._prefix)
+        while start < len(key):
+            if key.startswith(b".", start):
+                return NamesLeftAlone(KeyRange.under(key[: start + 1]), "hidden")
+            end = key.find(b"/", start) + 1
+            if self._excludes(key[: end or None], start):
+                keys = KeyRange.under(key[:end]) if end else KeyRange.only(key)
+                return NamesLeftAlone(keys, "excluded")
+            start = end or len(key)
+        return None
+
+    def _excludes(self, name: bytes, last_part_start: int) -> bool:
+        if self._pattern is None:
+            return False
+        path = name[len(self._prefix) :]
+        spellings = [path, b"/" + path, name[last_part_start:]]
+        if name.endswith(b"/"):
+            spellings += [spelling[:-1] for spelling in spellings]
+        return any(map(self._pattern.match, map(_decode, spellings)))
+
+
+def _forms(pattern: bytes, prefix: bytes) -> list[bytes]:
+    """Return all that a pattern may mean, because one that matches nothing protects nothing."""
+    forms = [pattern]
+    forms += [b"/" + pattern[len(root) :] for root in (b"./", prefix) if pattern.startswith(root)]
+    # In .gitignore, "**/" also stands for no folder at all.
+    return forms + [form.replace(b"**/", b"") for form in forms if b"**/" in form]
+
+
+def _decode(text: bytes) -> str:
+    return text.decode(errors="surrogateescape")

@@ -1,0 +1,112 @@
+"""Write a plan: exactly its changes, or none."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from dkv._errors import Code, Compacted, ConditionFailed, Invalid, after_change
+from dkv._host.text import quote_key
+from dkv._limits import KIB, take_within_size
+from dkv._protocol.results import Item, TxnResult
+from dkv.client import _txn as txn
+from dkv.client._history.bounds import read_bounds
+from dkv.client._plans.guards import build_transaction
+from dkv.client._plans.layout import Layout
+from dkv.client._plans.plan import AppliedPlan, ChangePlan
+from dkv.client._procedure import Procedure, call
+from dkv.client._results import Difference
+
+# Each failed attempt teaches the next one about at least one more place with others' keys.
+_MAX_ATTEMPTS = 20
+# The batches of a plan that does not fit into one transaction.
+_BATCH_KEYS = 1_024
+_BATCH_BYTES = 256 * KIB
+
+
+def commit(plan: ChangePlan) -> Procedure[AppliedPlan]:
+    """Do what `Client.apply_plan` describes."""
+    if not plan.changes:
+        return AppliedPlan(0, plan.store_revision, plan.store_revision, is_atomic=True)
+    if not plan.is_atomic:
+        return (yield from _commit_batches(plan))
+    if plan._layout is None:
+        revision = yield from _write_unguarded(plan.prefix, plan.changes)
+    else:
+        revision = yield from _write_guarded(plan.changes, plan._layout)
+    return AppliedPlan(len(plan.changes), revision, revision - 1, is_atomic=True)
+
+
+def _commit_batches(plan: ChangePlan) -> Procedure[AppliedPlan]:
+    total = len(plan.changes)
+    count = 0
+    revisions = []
+    while count < total:
+        candidates = plan.changes[count : count + _BATCH_KEYS]
+        batch = take_within_size(_BATCH_BYTES, candidates, change_bytes)
+        with after_change(f"reverting {count:,} of {total:,} keys" if count else ""):
+            revisions.append((yield from _write_unguarded(plan.prefix, batch)))
+        count += len(batch)
+    return AppliedPlan(count, revisions[-1], revisions[0] - 1, is_atomic=False)
+
+
+def change_bytes(change: Difference) -> int:
+    """Return the size of the key and the value that a change writes."""
+    return len(change.key) + len(change.new.value or b"" if change.new else b"")
+
+
+def _write(changes: Sequence[Difference], layout: Layout | None) -> Procedure[int]:
+    response = yield from call(txn.execute(build_transaction(changes, layout)))
+    return TxnResult.from_wire(response.result).revision
+
+
+def _write_unguarded(prefix: bytes, changes: Sequence[Difference]) -> Procedure[int]:
+    try:
+        return (yield from _write(changes, None))
+    except ConditionFailed:
+        raise _conflict_error(f"a key under {quote_key(prefix)} has changed") from None
+
+
+def _write_guarded(changes: Sequence[Difference], layout: Layout) -> Procedure[int]:
+    """Write the changes. Try again if only keys that are left alone have appeared in new places."""
+    for _ in range(_MAX_ATTEMPTS):
+        try:
+            return (yield from _write(changes, layout))
+        except (ConditionFailed, Invalid) as error:
+            # A queue that has appeared in a checked range can make it too large to compare.
+            if error.code not in (Code.CONDITION_FAILED, Code.TXN_TOO_LARGE):
+                raise
+            layout = yield from _update_layout(layout)
+    raise ConditionFailed(
+        Code.CONDITION_FAILED,
+        f"locks, queues or excluded keys keep appearing in new folders under "
+        f"{quote_key(layout.keys.start)}, so nothing was written; exclude the folder above them",
+    )
+
+
+def _update_layout(layout: Layout) -> Procedure[Layout]:
+    """Return the current layout, or raise `ConditionFailed` if it cannot explain the failure."""
+    bounds = yield from read_bounds(layout.keys)
+    current = layout.successor()
+    # The history also shows a lock that has come and gone since the transaction met it.
+    with suppress(Compacted):
+        if change := (yield from current.find_change(layout.revision, bounds.revision)):
+            raise _conflict_error(describe_change(change))
+    yield from current.scan(bounds.revision)
+    if current.managed != layout.managed or _places(current) == _places(layout):
+        raise _conflict_error(f"a key under {quote_key(layout.keys.start)} has changed")
+    return current
+
+
+def _places(layout: Layout) -> tuple[object, ...]:
+    return layout.once_leased, layout.ignored, layout.records
+
+
+def describe_change(change: Item) -> str:
+    """Say who has changed which key, and in which revision."""
+    action = "deleted" if change.value is None else "changed"
+    author = f" by {quote_key(change.author)}" if change.author else ""
+    return f"key {quote_key(change.key)} was {action}{author} in revision {change.mod_revision}"
+
+
+def _conflict_error(cause: str) -> ConditionFailed:
+    message = f"{cause} since the changes were planned, so they were not written; check and retry"
+    return ConditionFailed(Code.CONDITION_FAILED, message)

@@ -1,0 +1,142 @@
+"""Sort the keys under a prefix into those that a plan manages, and those that it leaves alone.
+
+Locks, queues and schedules may live beside the settings, and change all the time. A plan's
+transaction must notice every change of a managed key and none of theirs, so it has to know where
+they are.
+"""
+
+from collections.abc import Callable
+
+from dkv._deploy_names import NameFilter
+from dkv._errors import Code, Invalid
+from dkv._host.text import quote_key
+from dkv._limits import MAX_APPLY_KEYS, MAX_KEY_BYTES, MAX_TXN_KEYS
+from dkv._protocol.ranges import KeyRange
+from dkv._protocol.results import Item, WatchEvent
+from dkv._schedule_record import parse_record
+from dkv.client._engine import calls
+from dkv.client._engine.page_options import PageOptions
+from dkv.client._history.replay import Replay
+from dkv.client._procedure import Procedure, call
+
+
+class Layout:
+    """The keys under a prefix as of one revision. It is empty until `scan` has run.
+
+    Args:
+        prefix: The prefix.
+        names: The names that are left alone.
+        reads_values: Whether to read the values, and leave the records of schedules alone.
+
+    Attributes:
+        revision: The revision of the scan.
+        managed: The `mod_revision` of each managed key, in key order.
+        leased: The keys that have a lease.
+        records: The keys of schedules' records.
+        once_leased: The keys that have been seen with a lease at any time.
+        ignored: The ranges of hidden and excluded names in which keys have been seen at any time.
+    """
+
+    def __init__(self, prefix: bytes, names: NameFilter, *, reads_values: bool) -> None:
+        self.keys = KeyRange.under(prefix)
+        self.revision = 0
+        self.managed: dict[bytes, int] = {}
+        self.leased: set[bytes] = set()
+        self.records: set[bytes] = set()
+        self.once_leased: set[bytes] = set()
+        self.ignored: set[KeyRange] = set()
+        self._names = names
+        self._reads_values = reads_values
+
+    def successor(self) -> "Layout":
+        """Return an empty layout that remembers where other keys have been seen."""
+        layout = Layout(self.keys.start, self._names, reads_values=self._reads_values)
+        layout.once_leased = self.once_leased.copy()
+        layout.ignored = self.ignored.copy()
+        return layout
+
+    def scan(
+        self, revision: int = 0, on_managed: Callable[[Item], None] | None = None
+    ) -> Procedure[None]:
+        """List the keys as of a revision, or the latest, and pass over large folders of others.
+
+        Raises:
+            Invalid: There are more keys than a transaction can check.
+        """
+        options = PageOptions(start=self.keys.start, end=self.keys.end, revision=revision)
+        options["full"] = self._reads_values
+        options["keys_only"] = not self._reads_values
+        while True:
+            page = yield from call(calls.page(None, calls.LINEARIZABLE, options))
+            options["revision"] = self.revision = options["revision"] or page.store_revision
+            for item in page.items:
+                if self._add(item) and on_managed:
+                    on_managed(item)
+            self._check_size()
+            if not page.token:
+                return
+            options["token"] = page.token
+            names = page.items and self._names.find(page.items[-1].key)
+            if names and len(names.keys.end) <= MAX_KEY_BYTES:
+                options["start"] = names.keys.end
+                del options["token"]
+
+    def find_change(self, after: int, through: int) -> Procedure[WatchEvent | None]:
+        """Return the first change of a managed key between two revisions, and note the others.
+
+        Raises:
+            Compacted: The changes are no longer available.
+        """
+        replay = Replay(self.keys, after, through, prev_kv=True)
+        while events := (yield from replay.read()):
+            for event in events:
+                if not self._is_named_alone(event.key):
+                    versions = [item for item in (event.prev_kv, event) if item]
+                    if not all(map(self._is_others, versions)):
+                        return event
+        return None
+
+    def _add(self, item: Item) -> bool:
+        """Record an existing key, and return whether it is managed."""
+        if self._is_named_alone(item.key):
+            return False
+        if self._is_leased_or_record(item):
+            (self.leased if item.lease else self.records).add(item.key)
+            return False
+        self.managed[item.key] = item.mod_revision
+        return True
+
+    def _is_named_alone(self, key: bytes) -> bool:
+        if names := self._names.find(key):
+            self.ignored.add(names.keys)
+        return names is not None
+
+    def _is_others(self, version: Item) -> bool:
+        return version.value is None or self._is_leased_or_record(version)
+
+    def _is_leased_or_record(self, item: Item) -> bool:
+        if item.lease:
+            self.once_leased.add(item.key)
+            return True
+        return self._reads_values and parse_record(item.value or b"") is not None
+
+    def _check_size(self) -> None:
+        prefix = quote_key(self.keys.start)
+        if len(self.managed) > MAX_APPLY_KEYS:
+            raise Invalid(
+                Code.TXN_TOO_LARGE,
+                f"there are more than {MAX_APPLY_KEYS:,} keys under {prefix}, which is the limit "
+                "for one deployment; deploy its folders one by one, or exclude some",
+            )
+        others = max(len(self.managed) + len(self.leased), len(self.records) + len(self.ignored))
+        if others > MAX_TXN_KEYS:
+            raise too_many_others_error(self.keys.start)
+
+
+def too_many_others_error(prefix: bytes) -> Invalid:
+    """Return the error for a layout that one transaction cannot check."""
+    return Invalid(
+        Code.TXN_TOO_LARGE,
+        f"there are too many leased keys, schedules, queues or excluded keys under "
+        f"{quote_key(prefix)} to check in one transaction; exclude their folders",
+    )

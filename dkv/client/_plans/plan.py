@@ -1,0 +1,75 @@
+"""A plan of changes, and the result of applying it."""
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Literal
+
+from msgspec import Struct
+
+from dkv._missing_attribute import MissingAttribute
+from dkv.client._plans.layout import Layout
+from dkv.client._results import Difference
+
+
+class SkippedKey(Struct, frozen=True, gc=False):
+    """A key that a plan leaves alone, although it was given or has changed.
+
+    Attributes:
+        key: The key.
+        reason: In a deployment, "hidden", "excluded", or "schedule" for the record of a scheduled
+            task. In a revert, "leased" if it has or had a lease, or "changed" if another client
+            has changed it after the chosen author.
+        author: In a revert, the client that changed it last.
+    """
+
+    key: bytes
+    reason: Literal["hidden", "excluded", "schedule", "leased", "changed"]
+    author: str = ""
+
+
+@dataclass(frozen=True)
+class ChangePlan:
+    """What a deployment or a revert would change. It is false if that is nothing.
+
+    Attributes:
+        prefix: The prefix.
+        changes: For each key to change, in order, its current item and the one to write.
+        skipped: The keys that are left alone.
+        store_revision: The revision with which the plan was compared.
+        is_atomic: Whether it will take one revision. Only a large revert takes several.
+    """
+
+    prefix: bytes
+    changes: tuple[Difference, ...]
+    skipped: tuple[SkippedKey, ...]
+    store_revision: int
+    is_atomic: bool
+    # Without a layout, only the keys that change must be as they were.
+    _layout: Layout | None = field(repr=False, compare=False)
+
+    def __bool__(self) -> bool:
+        return bool(self.changes)
+
+    if not TYPE_CHECKING:
+        revision = MissingAttribute("use `store_revision`")
+
+
+class AppliedPlan(Struct, frozen=True, gc=False):
+    """The result of a deployment or a revert. It is false if there was nothing to change.
+
+    Attributes:
+        count: The number of changed keys.
+        store_revision: The revision of the last change, or without one, that of the plan.
+        undo_revision: The revision before the first change. Revert to it to undo them all.
+        is_atomic: Whether all changes are in one revision.
+    """
+
+    count: int
+    store_revision: int
+    undo_revision: int
+    is_atomic: bool
+
+    def __bool__(self) -> bool:
+        return self.count != 0
+
+    if not TYPE_CHECKING:
+        revision = MissingAttribute("use `store_revision`")

@@ -1,0 +1,67 @@
+"""Answer who changed what and when, and find out whether compaction has cut the answer."""
+
+from collections.abc import Iterator
+from itertools import islice, takewhile
+from typing import NamedTuple
+
+from dkv.client import Client, Compacted, Event, HistoryStart
+from dkv.client._history.bounds import compacted_error
+from dkv_services.change_filter import ChangeFilter, to_datetime
+
+
+class HistoryAnswer(NamedTuple):
+    """The changes that match a filter.
+
+    Attributes:
+        events: The changes, newest first.
+        cut_at: The start of the history, if older changes may have matched too.
+        error: Set if the filter has asked for those older changes.
+    """
+
+    events: list[Event]
+    cut_at: HistoryStart | None = None
+    error: Compacted | None = None
+
+
+def read_history(
+    client: Client, wanted: ChangeFilter, *, single_key: bool, limit: int | None = None
+) -> HistoryAnswer:
+    """Read the newest matching changes.
+
+    Args:
+        client: The client.
+        wanted: The filter.
+        single_key: Take the filter's prefix as the name of a single key.
+        limit: The most changes to return.
+
+    Raises:
+        Compacted: The filter ends before the history begins.
+    """
+    name = wanted.prefix
+    since = wanted.since_revision or 0
+    until = error = None
+    if wanted.until_ms is not None:
+        until = client.revision_at(name, to_datetime(wanted.until_ms), single_key=single_key)
+    if wanted.since_ms is not None:
+        try:
+            before = to_datetime(wanted.since_ms - 1)
+            since = max(since, client.revision_at(name, before, single_key=single_key))
+        except Compacted as too_old:
+            error = too_old
+    changes: Iterator[Event]
+    if single_key:
+        changes = takewhile(lambda event: event.mod_revision > since, client.history(name))
+    else:
+        changes = client.history_prefix(name, since_revision=since, until_revision=until)
+    events = list(islice(filter(wanted.matches, changes), limit))
+    # Ask last, because a compaction may have overtaken the reader.
+    start = client.history_start(name, single_key=single_key)
+    is_full = len(events) == limit and (
+        single_key or events[-1].mod_revision > start.store_revision
+    )
+    is_covered = since >= start.store_revision and (since or not error)
+    if is_full or is_covered:
+        return HistoryAnswer(events)
+    if not error and (since or wanted.since_revision is not None):
+        error = compacted_error(f"revision {since}", start)
+    return HistoryAnswer(events, start, error)

@@ -1,0 +1,144 @@
+"""Differences, the history of a prefix and times agree with reading every revision."""
+
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from itertools import islice
+from random import Random
+
+import pytest
+
+from dkv import Client, Compacted, Do, Invalid, Item, Rejected
+from dkv.client._history import backwards, replay
+from dkv.testing import MemoryCluster
+from dkv_actors.core.kv.reads import history as history_read
+from tests.support.seeds import seeds
+
+EPOCH = datetime.fromtimestamp(0, UTC)
+
+
+@pytest.fixture
+def cluster() -> Iterator[MemoryCluster]:
+    with MemoryCluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def kv(cluster: MemoryCluster) -> Client:
+    return cluster.client(timeout=30)
+
+
+@pytest.fixture
+def old_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Answer as dkv 1.4 does, without the start of the history."""
+    monkeypatch.setattr(history_read, "HistoryResult", lambda items, token, *_new: (items, token))
+
+
+def state(kv: Client, revision: int) -> dict[bytes, Item]:
+    return {item.key: item for item in kv.list("c/", revision=revision, full=True)}
+
+
+def time_of(kv: Client, key: str, **offset: float) -> datetime:
+    return EPOCH + timedelta(milliseconds=kv.get(key).timestamp_ms) + timedelta(**offset)
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+def test_all_readers_agree_with_the_states(
+    cluster: MemoryCluster, kv: Client, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backwards, "_FIRST_WINDOW_REVISIONS", 2)
+    monkeypatch.setattr(backwards, "_WINDOW_GROWTH", 2)
+    monkeypatch.setattr(replay, "MAX_WATCH_EVENTS", 3)
+    monkeypatch.setitem(replay.Replay.__init__.__kwdefaults__, "first_page", 2)
+    rng = Random(seed)
+    times = {}
+    for _ in range(30):
+        keys = rng.sample(["b", "c/1", "c/2", "c/3", "c0"], rng.randint(0, 3))
+        writes = [rng.choice([Do.delete(key), Do.put(key, "x"), Do.put(key, "y")]) for key in keys]
+        last = kv.txn(then=[*writes, Do.add("clock")]).store_revision
+        times[last] = time_of(kv, "clock")
+        cluster.advance(60)
+    oldest = kv.compact(rng.randint(3, 10))
+    states = {revision: state(kv, revision) for revision in range(oldest, last + 1)}
+
+    for _ in range(10):
+        first, second = rng.choices(list(states), k=2)
+        pairs = [
+            (states[first].get(key), states[second].get(key)) for key in (b"c/1", b"c/2", b"c/3")
+        ]
+        expected = [(old, new) for old, new in pairs if (old and old.value) != (new and new.value)]
+        assert list(kv.diff("c/", first, second)) == expected
+        found = kv.revision_at("c/", times[first] + timedelta(seconds=rng.choice([0, 30])))
+        assert found >= first
+        assert states[found] == states[first]
+
+    events = list(kv.history_prefix("c/"))
+    assert events == sorted(events, key=lambda event: -event.mod_revision)
+    for key in (b"c/1", b"c/2", b"c/3"):
+        assert [event for event in events if event.key == key] == list(kv.history(key))
+    since, until = sorted(rng.choices(range(last + 2), k=2))
+    assert list(kv.history_prefix("c/", since_revision=since, until_revision=until)) == [
+        event for event in events if since < event.mod_revision <= until
+    ]
+
+
+def test_difference_names_who_deleted_the_key(cluster: MemoryCluster, kv: Client) -> None:
+    kv.access.grant("bob", write="c/")
+    first = kv.put("c/a", "1").mod_revision
+    cluster.client(user="bob").delete("c/a")
+    (difference,) = kv.diff("c/", first)
+    assert (difference.key, difference.author, difference.new) == (b"c/a", "bob", None)
+    assert difference.old == kv.get("c/a", revision=first)
+    with pytest.raises(Rejected, match="does not exist yet"):
+        list(kv.diff("c/", first, first + 2))
+
+
+def test_history_outlasts_a_compaction_that_overtakes_it(
+    cluster: MemoryCluster, kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backwards, "_FIRST_WINDOW_REVISIONS", 1)
+    for key in ("c/quiet", "c/a", "c/a", "c/a"):
+        kv.put(key, "")
+    events = kv.history_prefix("c/")
+    assert [event.mod_revision for event in islice(events, 1)] == [5]
+    cluster.compact()
+    assert [event.key for event in events] == [b"c/quiet"]
+
+
+def test_time_before_the_history_is_an_error_also_for_a_limited_client(
+    cluster: MemoryCluster, kv: Client
+) -> None:
+    kv.access.grant("app", read="c/")
+    app = cluster.client(user="app")
+    kv.put("c/a", "1")
+    assert not app.history_start("c/")
+    assert state(kv, app.revision_at("c/", time_of(kv, "c/a", days=-1))) == {}
+    cluster.advance(60)
+    last = kv.put("busy", "").mod_revision
+    cluster.compact()
+    start = app.history_start("c/")
+    assert (start.store_revision, start.timestamp_ms) == (last, kv.get("busy").timestamp_ms)
+    assert app.revision_at("c/", time_of(kv, "busy")) == last
+    with pytest.raises(Compacted, match="history begins at revision 3"):
+        app.revision_at("c/", time_of(kv, "busy", milliseconds=-1))
+
+
+@pytest.mark.usefixtures("old_node")
+def test_older_node_needs_a_change_that_proves_the_time(cluster: MemoryCluster, kv: Client) -> None:
+    kv.put("c/a", "1")
+    assert kv.revision_at("c/", time_of(kv, "c/a", hours=1)) == 2
+    kv.put("busy", "")
+    cluster.compact()
+    cluster.advance(60)
+    kv.put("c/b", "1")
+    start = kv.history_start("c/")
+    assert (start.store_revision, start.timestamp_ms) == (3, 0)
+    assert kv.revision_at("c/", time_of(kv, "c/b")) == 4
+    with pytest.raises(Compacted, match="cannot tell which revision"):
+        kv.revision_at("c/", time_of(kv, "c/b", seconds=-1))
+
+
+def test_time_needs_a_zone(kv: Client) -> None:
+    with pytest.raises(Invalid, match="time zone"):
+        kv.revision_at("c/", datetime(2026, 1, 1))
+    with pytest.raises(TypeError, match="datetime"):
+        kv.revision_at("c/", 1_700_000_000)
