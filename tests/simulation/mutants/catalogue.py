@@ -35,6 +35,7 @@ from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants.backup import BACKUP
 from tests.simulation.mutants.busy_queue import BUSY_QUEUE
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN
+from tests.simulation.mutants.deployments import DEPLOYMENTS
 from tests.simulation.mutants.failover import FAILOVER
 from tests.simulation.mutants.health import HEALTH
 from tests.simulation.mutants.joining import JOINING
@@ -984,6 +985,7 @@ CATALOGUE = (
     *PROGRESS,
     *RECIPES,
     *SCHEDULED_TASK,
+    *DEPLOYMENTS,
     *BUSY_QUEUE,
     *BACKUP,
 )

@@ -82,9 +82,8 @@ def test_all_readers_agree_with_the_states(
 
 
 def test_difference_names_who_deleted_the_key(cluster: MemoryCluster, kv: Client) -> None:
-    kv.access.grant("bob", write="c/")
     first = kv.put("c/a", "1").mod_revision
-    cluster.client(user="bob").delete("c/a")
+    cluster.client(name="bob").delete("c/a")
     (difference,) = kv.diff("c/", first)
     assert (difference.key, difference.author, difference.new) == (b"c/a", "bob", None)
     assert difference.old == kv.get("c/a", revision=first)
@@ -107,8 +106,7 @@ def test_history_outlasts_a_compaction_that_overtakes_it(
 def test_time_before_the_history_is_an_error_also_for_a_limited_client(
     cluster: MemoryCluster, kv: Client
 ) -> None:
-    kv.access.grant("app", read="c/")
-    app = cluster.client(user="app")
+    app = cluster.client(name="app", read="c/")
     kv.put("c/a", "1")
     assert not app.history_start("c/")
     assert state(kv, app.revision_at("c/", time_of(kv, "c/a", days=-1))) == {}

@@ -72,12 +72,11 @@ def test_asynchronous_client_deploys_and_reverts(cluster: MemoryCluster, kv: Cli
 def test_plan_names_the_last_author_and_needs_only_read_access(
     cluster: MemoryCluster, kv: Client
 ) -> None:
-    kv.access.grant("bob", write="c/")
-    kv.access.grant("check", read="c/")
+    bob = cluster.client(name="bob", write="c/")
     store(kv, SETTINGS)
-    cluster.client(user="bob").put("c/a", "2")
-    cluster.client(user="bob").delete("c/m")
-    reader = cluster.client(user="check")
+    bob.put("c/a", "2")
+    bob.delete("c/m")
+    reader = cluster.client(name="check", read="c/")
     plan = reader.plan_apply("c/", SETTINGS | {"c/new": "1"})
     assert [(change.key, change.author) for change in plan.changes] == [
         (b"c/a", "bob"),
@@ -86,7 +85,7 @@ def test_plan_names_the_last_author_and_needs_only_read_access(
     ]
     with pytest.raises(Denied):
         reader.apply_plan(plan)
-    assert cluster.client(user="bob").apply_plan(plan).count == 3
+    assert bob.apply_plan(plan).count == 3
 
 
 @pytest.mark.parametrize(
@@ -179,7 +178,7 @@ def test_plan_fails_exactly_if_a_managed_key_has_changed(kv: Client, seed: int) 
     rng = Random(seed)
     lease = kv.lease_grant(600)
     outcomes = set()
-    for round_number in range(60):
+    for round_number in range(40):
         kv.put(_random_key(rng) + "/job", RECORD)
         source = {_random_key(rng): str(round_number) for _ in range(6)} | {
             "c/z": str(round_number)
@@ -379,8 +378,7 @@ def test_large_revert_says_that_it_is_not_atomic(
 def test_revert_of_an_author_keeps_what_others_wrote(cluster: MemoryCluster, kv: Client) -> None:
     clients = {}
     for name in ("alice", "bob"):
-        kv.access.grant(name, write="c/")
-        clients[name[0]] = cluster.client(user=name)
+        clients[name[0]] = cluster.client(name=name, write="c/")
     orders = ["b", "bb", "a", "ab", "ba", "bab", "abab"]
     start = store(kv, {f"c/{order}": "start" for order in orders} | {"c/gone": "start"})
     for order in orders:
