@@ -19,6 +19,7 @@ from dkv._redaction import SECRET_KEY_ERROR, contains_secret_key
 
 # Windows has access control lists instead, and reports the same mode for all users.
 HAS_FILE_MODES = sys.platform != "win32"
+_HAS_DIRECTORY_FDS = sys.platform != "win32"
 _STREAMS = {"/dev/stdin": 0, "/dev/stdout": 1, "/dev/stderr": 2}
 _FD_DIRECTORIES = ("/dev/fd/", "/proc/self/fd/")
 
@@ -171,7 +172,7 @@ def open_below(root: str, path: str) -> int:
 
     Windows can only open the whole path, and not that of a directory.
     """
-    if sys.platform == "win32":
+    if not _HAS_DIRECTORY_FDS:
         return open_untrusted(path)
     names = Path(path).relative_to(root).parts
     fd = open_untrusted(root)

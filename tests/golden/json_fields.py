@@ -59,6 +59,7 @@ COMMANDS = {
     "delete": "a/b",
     "df": "",
     "import": "DIR",
+    "apply": "DIR --prefix applied/ --values --yes",
     "compact --dry-run": "",
     "compact": "--keep 100000",
     "snapshot save": "FILE",
@@ -180,6 +181,7 @@ def _write_history(cluster: Cluster) -> None:
             then=[
                 *(Do.lease_grant(lease, 3_600) for lease in (1, 2, 3)),
                 Do.put("election/1", "n1", lease=1),
+                Do.put("applied/key", "old"),
             ]
         )
         for value in "ab":

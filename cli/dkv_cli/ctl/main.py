@@ -133,6 +133,11 @@ COMMANDS_BY_SECTION: dict[str, tuple[click.Command, ...]] = {
         LazyCommand(
             "move", "Atomically move keys to another prefix.", "dkv_cli.ctl.commands.copy_keys"
         ),
+        LazyCommand(
+            "apply",
+            "Atomically make a prefix equal to a directory or file.",
+            "dkv_cli.ctl.commands.apply",
+        ),
         LazyCommand("txn", "Run an atomic transaction.", "dkv_cli.ctl.commands.txn"),
     ),
     "Watches and history": (
@@ -141,10 +146,18 @@ COMMANDS_BY_SECTION: dict[str, tuple[click.Command, ...]] = {
             "Watch keys, and print changes or run a command.",
             "dkv_cli.ctl.commands.watch",
         ),
-        LazyCommand("history", "Show the change history of a key.", "dkv_cli.ctl.commands.history"),
-        LazyCommand("diff", "Compare keys between two revisions.", "dkv_cli.ctl.commands.history"),
         LazyCommand(
-            "revert", "Restore keys to an earlier revision.", "dkv_cli.ctl.commands.history"
+            "history",
+            "Show who changed a key or a prefix, and when.",
+            "dkv_cli.ctl.commands.history",
+        ),
+        LazyCommand(
+            "diff", "Compare keys between two revisions or times.", "dkv_cli.ctl.commands.history"
+        ),
+        LazyCommand(
+            "revert",
+            "Undo changes since a revision or time, or one author's.",
+            "dkv_cli.ctl.commands.history",
         ),
     ),
     "Locks, elections and leases": (

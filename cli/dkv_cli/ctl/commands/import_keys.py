@@ -84,7 +84,8 @@ def import_keys(
     export` or `etcdctl get -w json`. Or it has objects with a "key" and a "value", one on each line
     or in an array. Keys that had a lease are left out.
 
-    Existing keys are overwritten unless --if-absent is set.
+    Existing keys are overwritten unless --if-absent is set. To write only the differences, delete
+    the keys that PATH lacks, and do so in one revision, use `dkvctl apply`.
 
     Oversized or unreadable items, and existing keys attached to a lease, are reported and skipped.
     So are symlinks that point outside the directory, form a loop, or without --hidden point to a

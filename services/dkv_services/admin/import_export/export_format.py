@@ -7,7 +7,7 @@
 
 The trailer has the count and the hash of the data lines, excluding line endings, so a reader can
 detect a truncated or modified export. A file may contain several exports. The header's prefix is
-optional, and only serves to give advice.
+optional. It tells `dkvctl apply` whether the export covers the prefix to deploy.
 """
 
 from hashlib import blake2b

@@ -102,8 +102,7 @@ class Importer:
         self._source = source
         self._progress.show("connecting", 0, None)
         async with AsyncClient(**client_options) as client:
-            cluster_limits = (await client.members()).limits
-            limits = SizeLimits(cluster_limits["key_bytes_max"], cluster_limits["value_bytes_max"])
+            limits = SizeLimits.from_cluster((await client.members()).limits)
             self._progress.show("reading the input", 0, None)
             with ReadAhead(source.read(limits), _size_of, _MAX_BYTES_IN_FLIGHT) as chunks:
                 await self.put_all(client, chunks)

@@ -9,7 +9,7 @@ import json
 import os
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import IO, Any
 
@@ -58,6 +58,9 @@ def read_json(
     mapping: KeyMapping,
     limits: SizeLimits,
     base64_fields: Base64Fields | None = None,
+    *,
+    is_excluded: Callable[[bytes], bool] = lambda _key: False,
+    on_export: Callable[[bytes], None] = lambda _prefix: None,
 ) -> Iterator[SourceItem]:
     """Lazily read the keys of a JSON file.
 
@@ -67,12 +70,14 @@ def read_json(
         mapping: Turns its keys into the keys to store.
         limits: Larger keys and values are skipped.
         base64_fields: Which strings are Base64, outside an export. By default, each object tells.
+        is_excluded: Tells which of its keys to leave out, whatever their values.
+        on_export: Receives the prefix of each export that names one.
 
     Raises:
         SourceError: The input is empty, incomplete, ambiguous or too large.
         FileError: It is not UTF-8, or a line is too long.
     """
-    reader = _Reader(mapping, limits, base64_fields)
+    reader = _Reader(mapping, limits, base64_fields, is_excluded, on_export)
     for position, line, value in _parse(file, name):
         yield from reader.read(position, line, value)
     reader.finish()
@@ -140,11 +145,18 @@ class _Reader:
     """Turns the values of one file into items, and keeps what earlier ones have shown."""
 
     def __init__(
-        self, mapping: KeyMapping, limits: SizeLimits, base64_fields: Base64Fields | None
+        self,
+        mapping: KeyMapping,
+        limits: SizeLimits,
+        base64_fields: Base64Fields | None,
+        is_excluded: Callable[[bytes], bool],
+        on_export: Callable[[bytes], None],
     ) -> None:
         self._mapping = mapping
         self._limits = limits
         self._base64_fields = base64_fields
+        self._is_excluded = is_excluded
+        self._on_export = on_export
         self._export = ExportChecker()
         self._is_empty = True
         self._has_text_keys = False
@@ -202,6 +214,8 @@ class _Reader:
     ) -> list[SourceItem]:
         if is_boundary(fields):
             self._export.add_boundary(fields)
+            with suppress(ValueError):  # A trailer has no prefix, and a header need not have one.
+                self._on_export(bytes_from_json(fields.get("prefix")))
             return []
         if self._export.header is not None:
             self._export.add_entry(line, fields)
@@ -213,18 +227,18 @@ class _Reader:
         if self._export.header is not None:
             if self._mapping.prefix and self._mapping.replaced is None:
                 raise _missing_choice(self._export.header, fields["key"], self._mapping.prefix)
-            return [self._decode(name, fields, Origin.DKV, Base64Fields.NONE)]
+            return self._decode(name, fields, Origin.DKV, Base64Fields.NONE)
         if "event" in fields and self._is_superseded(fields):
             return [_skip(name, "an older version of the key before it")]
         origin = origin or find_origin(fields) or self._assume_dkv(name, fields)
         base64_fields = self._base64_fields or BASE64_FIELDS_BY_ORIGIN[origin]
-        item = self._decode(name, fields, origin, base64_fields)
+        items = self._decode(name, fields, origin, base64_fields)
         if origin is Origin.ETCD and not self._has_etcd_values:
-            return self._await_value(item, "value" in fields)
+            return self._await_value(items, "value" in fields)
         if origin is Origin.CONSUL and fields["flags"] and not self._has_dropped_flags:
             self._has_dropped_flags = True
-            return [Remark(f"dkv does not store Consul's flags, such as those of {name}"), item]
-        return [item]
+            return [Remark(f"dkv does not store Consul's flags, such as those of {name}"), *items]
+        return items
 
     def _is_superseded(self, event: JsonObject) -> bool:
         """Return whether an event is older than one before it, as in `dkvctl history`."""
@@ -249,8 +263,8 @@ class _Reader:
             self._has_text_keys = not looks_encoded(fields["key"])
         return Origin.DKV
 
-    def _await_value(self, item: SourceItem, has_value: bool) -> list[SourceItem]:
-        self._without_value.append(item)
+    def _await_value(self, items: list[SourceItem], has_value: bool) -> list[SourceItem]:
+        self._without_value += items
         if has_value:
             self._has_etcd_values = True
             items = self._without_value
@@ -262,20 +276,23 @@ class _Reader:
 
     def _decode(
         self, name: str, fields: JsonObject, origin: Origin, base64_fields: Base64Fields
-    ) -> SourceItem:
+    ) -> list[SourceItem]:
+        """Return the item of an object, or none if its key is excluded."""
         value = fields.get("value")
-        if value is None and origin is Origin.DKV:
-            return _skip(name, 'the "value" field is missing or null')
         is_key_encoded = base64_fields is Base64Fields.KEYS_AND_VALUES
         is_value_encoded = base64_fields is not Base64Fields.NONE
         try:
             key = decode_field(name, "key", fields["key"], is_key_encoded)
+            if self._is_excluded(key):
+                return []
+            if value is None and origin is Origin.DKV:
+                return [_skip(name, 'the "value" field is missing or null')]
             value = b"" if value is None else decode_field(name, "value", value, is_value_encoded)
         except ValueError:
-            return _skip(name, 'key and value must each be a string, or {"base64": "..."}')
+            return [_skip(name, 'key and value must each be a string, or {"base64": "..."}')]
         if is_leased(fields, origin):
-            return LeasedKey(self._mapping.apply(key) or key)
-        return self._mapping.place(name, key, value, self._limits)
+            return [LeasedKey(self._mapping.apply(key) or key)]
+        return [self._mapping.place(name, key, value, self._limits)]
 
 
 def _has_key_or_is_boundary(fields: Any) -> bool:

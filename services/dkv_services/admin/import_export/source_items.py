@@ -1,6 +1,7 @@
 """What the readers of directories and JSON yield, and how a source's key becomes the stored key."""
 
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple, Self
 
 from dkv._host.text import quote_key
 from dkv_services.formatting.text import format_count
@@ -17,6 +18,11 @@ class SizeLimits(NamedTuple):
 
     key_bytes: int
     value_bytes: int
+
+    @classmethod
+    def from_cluster(cls, limits: Mapping[str, int]) -> Self:
+        """Take the sizes from the limits in a cluster's member list."""
+        return cls(limits["key_bytes_max"], limits["value_bytes_max"])
 
 
 class KeyValue(NamedTuple):
@@ -59,9 +65,11 @@ SourceItem = KeyValue | SkippedItem | LeasedKey | Remark
 class NameSample:
     """Counts inputs of one kind, and keeps the names of the first few for a message."""
 
-    def __init__(self) -> None:
+    def __init__(self, names: Iterable[str] = ()) -> None:
         self.count = 0
         self._names: list[str] = []
+        for name in names:
+            self.add(name)
 
     def add(self, name: str) -> None:
         """Count an input. Its name must be escaped for display."""
@@ -87,6 +95,11 @@ class KeyMapping(NamedTuple):
     prefix: bytes = b""
     replaced: bytes | None = None
 
+    @property
+    def outside_reason(self) -> str:
+        """Why a key outside the replaced prefix is skipped."""
+        return f"key does not start with {quote_key(self.replaced or b'')}"
+
     def apply(self, key: bytes) -> bytes | None:
         """Return the key to store, or None if the key is outside the replaced prefix."""
         if not self.replaced:
@@ -99,7 +112,7 @@ class KeyMapping(NamedTuple):
         """Return the key and value to store, or why the input called `name` is skipped."""
         new_key = self.apply(key)
         if new_key is None:
-            reason = f"key does not start with {quote_key(self.replaced or b'')}"
+            reason = self.outside_reason
             return SkippedItem(name, f"{reason} (it is {quote_key(key)})", reason)
         if not new_key:
             return SkippedItem(name, "key is empty", "key is empty")

@@ -1,0 +1,214 @@
+"""`dkvctl apply`: make a prefix equal to a directory or a JSON file, in one revision."""
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import click
+
+from dkv._errors import before_write
+from dkv._host.text import quote_key
+from dkv.client import AppliedPlan, ChangePlan
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.ctl.plan_output import plan_to_json, print_plan, print_raw_plan
+from dkv_cli.exit_codes import CommandError, Exit
+from dkv_cli.output import print_note, print_result
+from dkv_cli.parameter_types import BYTES, FILE_OR_DIRECTORY, KEY, REVISION
+from dkv_cli.prompts import confirm
+from dkv_services.admin.import_export.apply_source import ApplySource
+from dkv_services.admin.import_export.json_entries import Base64Fields
+from dkv_services.formatting.text import format_count
+
+_NOTHING_CHANGED = "nothing was changed"
+_OUTCOME_UNKNOWN = (
+    "either all the changes were written, or none; run the command with --check to see which"
+)
+
+
+@click.command(cls=CtlCommand)
+@click.argument("path", metavar="SOURCE", type=FILE_OR_DIRECTORY)
+@click.option(
+    "--prefix",
+    type=BYTES,
+    required=True,
+    metavar="PREFIX",
+    help="The prefix to deploy to, such as config/production/. It must end in a slash.",
+)
+@click.option("--dry-run", is_flag=True, help="List the changes without writing them.")
+@click.option(
+    "--check", is_flag=True, help="Like --dry-run, but exit with code 4 if anything differs."
+)
+@click.option(
+    "--if-revision",
+    type=REVISION,
+    metavar="N",
+    help="Exit with code 4 if the prefix has changed since revision N, which --dry-run prints.",
+)
+@click.option("--yes", is_flag=True, help="Do not ask before overwriting or deleting keys.")
+@click.option(
+    "--values", is_flag=True, help="Also show how the values change. They may contain secrets."
+)
+@click.option(
+    "--exclude",
+    type=KEY,
+    multiple=True,
+    metavar="GLOB",
+    help="Leave the matching files, folders and keys alone, such as README.md or 'docs/*', in both "
+    "SOURCE and the cluster. Can be repeated.",
+)
+@click.option(
+    "--private-keys",
+    is_flag=True,
+    help="Also deploy private keys. History and backups keep them after their deletion.",
+)
+@click.option(
+    "--replace-prefix",
+    type=BYTES,
+    metavar="OLD",
+    help="Put PREFIX in the place of OLD, with which every key of SOURCE must start.",
+)
+@click.option(
+    "--base64",
+    type=click.Choice([fields.value for fields in Base64Fields]),
+    help="Which strings of a JSON file are in Base64. Needed only if the command cannot tell, and "
+    "says so.",
+)
+@click.pass_obj
+def apply(
+    global_options: GlobalOptions,
+    path: Path,
+    prefix: bytes,
+    dry_run: bool,
+    check: bool,
+    if_revision: int | None,
+    yes: bool,
+    values: bool,
+    exclude: tuple[bytes, ...],
+    private_keys: bool,
+    replace_prefix: bytes | None,
+    base64: str | None,
+) -> None:
+    """Make the keys under PREFIX equal to SOURCE, in one revision or not at all.
+
+    SOURCE is what `dkvctl import` reads: a directory, a JSON file, or - for standard input. A
+    directory's paths are relative to PREFIX. The keys in JSON are taken as they are.
+
+    Only the differences are written: + creates a key, ~ overwrites one, and - deletes one that
+    SOURCE lacks. The command asks before it overwrites or deletes. If the prefix changes in the
+    meantime, it writes nothing and exits with code 4.
+
+    Leased keys, schedules' records, and names that start with a dot are left alone on both sides.
+    A source that is empty, truncated, or has an item that cannot be deployed is refused with exit
+    code 2. The limit is 2,000 keys, and one request of changes.
+
+    \b
+    Examples:
+      dkvctl apply production/ --prefix config/production/ --dry-run
+      dkvctl apply production/ --prefix config/production/ --if-revision 812 --yes
+      dkvctl apply production/ --prefix config/production/ --check
+    """
+    _require_final_slash("--prefix", prefix)
+    if replace_prefix:
+        _require_final_slash("--replace-prefix", replace_prefix)
+    if base64 and path.is_dir():
+        raise click.UsageError("--base64 applies to a JSON file, not to a directory")
+    source = ApplySource(
+        path,
+        prefix,
+        replaced=replace_prefix,
+        exclude=exclude,
+        allow_private_keys=private_keys,
+        base64_fields=Base64Fields(base64) if base64 else None,
+    )
+    will_write = not (dry_run or check)
+    applied = None
+    state = _NOTHING_CHANGED
+    try:
+        with global_options.client() as client:
+            with before_write(will_write):
+                plan = source.plan(client, if_revision)
+            question = _ask_about(plan) if will_write and not yes else ""
+            with _tolerate_closed_output():
+                for note in source.notes:
+                    print_note(note)
+                _print_plan(global_options.output_format, plan, values, bool(question))
+            if question:
+                confirm(question, f"cancelled; {_NOTHING_CHANGED}")
+            if plan and will_write:
+                state = _OUTCOME_UNKNOWN
+                applied = client.apply_plan(plan)
+                state = _summarize(plan, applied)
+        with _tolerate_closed_output():
+            _print_outcome(global_options.output_format, plan, applied, values)
+    except (KeyboardInterrupt, click.Abort):
+        raise CommandError(f"interrupted; {state}", Exit.INTERRUPTED) from None
+    except OSError as error:
+        if not applied:
+            raise
+        # The usual exit code, 2, would say that nothing was written.
+        raise CommandError(f"{state}, but then: {error.strerror or error}", Exit.FAILED) from None
+    if check and plan:
+        keys = format_count(len(plan.changes), "key")
+        raise CommandError(f"{quote_key(prefix)} differs from the source in {keys}", Exit.FAILED)
+
+
+def _require_final_slash(option: str, prefix: bytes) -> None:
+    if not prefix.endswith(b"/"):
+        example = prefix + b"/" if prefix else b"config/"
+        raise click.UsageError(f"{option} must end in a slash, as in {quote_key(example)}")
+
+
+@contextmanager
+def _tolerate_closed_output() -> Iterator[None]:
+    """Go on if the reader has left, as `head` does. Exiting with 0 would claim a success."""
+    with suppress(BrokenPipeError):
+        yield
+        sys.stdout.flush()
+
+
+def _ask_about(plan: ChangePlan) -> str:
+    """Return the question that a plan needs, or "" if it only creates keys."""
+    lost = [change for change in plan.changes if change.old]
+    deleted_count = sum(change.new is None for change in lost)
+    counts = {"overwrite": len(lost) - deleted_count, "delete": deleted_count}
+    actions = [f"{verb} {format_count(count, 'key')}" for verb, count in counts.items() if count]
+    return f"{' and '.join(actions).capitalize()}?" if actions else ""
+
+
+def _print_plan(output_format: str, plan: ChangePlan, with_values: bool, will_ask: bool) -> None:
+    if output_format == "table":
+        print_plan(plan, with_values=with_values)
+    elif output_format == "raw":
+        print_raw_plan(plan, with_values=with_values)
+    # Whoever is asked must see the plan, even if standard output is JSON or goes to a file.
+    if will_ask and not (output_format == "table" and sys.stdout.isatty() == sys.stdin.isatty()):
+        print_plan(plan, with_values=with_values, err=True)
+
+
+def _print_outcome(
+    output_format: str, plan: ChangePlan, applied: AppliedPlan | None, with_values: bool
+) -> None:
+    if output_format == "raw":
+        print_note(_summarize(plan, applied))
+        return
+    record = {
+        "prefix": plan.prefix,
+        "changes": plan_to_json(plan, with_values=with_values),
+        "changed": applied.count if applied else 0,
+        "compared_revision": plan.store_revision,
+        "store_revision": applied.store_revision if applied else plan.store_revision,
+        "undo_revision": applied.undo_revision if applied else None,
+    }
+    print_result(output_format, record, _summarize(plan, applied))
+
+
+def _summarize(plan: ChangePlan, applied: AppliedPlan | None) -> str:
+    keys = format_count(len(plan.changes), "key")
+    if applied:
+        return (
+            f"changed {keys} in revision {applied.store_revision}; to undo this, revert to "
+            f"revision {applied.undo_revision}"
+        )
+    outlook = f"would change {keys}" if plan else "nothing to change"
+    return f"{outlook}; compared with revision {plan.store_revision}"
