@@ -132,12 +132,12 @@ def check_leases_and_txns(cluster: Cluster, exchanges: list[dict[str, Any]]) -> 
     assert sample_node.read_leases(cluster) == sample_node.LEASES
     with sample_node.connect(cluster) as connection:
         for expected in exchanges:
-            assert (
-                sample_node.exchange(
-                    connection, peer_messages.from_json(expected["op"]), expected["session"]
-                )
-                == expected
-            )
+            op = peer_messages.from_json(expected["op"])
+            actual = sample_node.exchange(connection, op, expected["session"])
+            # The protocol lets a newer node append elements to a result.
+            if isinstance(expected["result"], list):
+                actual["result"] = actual["result"][: len(expected["result"])]
+            assert actual == expected
 
 
 def check_access_rules(cluster: Cluster, release: Path) -> None:
