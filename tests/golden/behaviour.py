@@ -28,6 +28,7 @@ from dkv._protocol.txn import decode_txn
 from dkv._protocol.validation import Validator
 from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.kv.apply import Applier
+from dkv_actors.core.kv.reads.change_search import ChangeSearch
 from dkv_actors.core.kv.reads.dispatch import decode_reads, execute_read
 from dkv_actors.core.kv.reads.get import get
 from dkv_actors.core.kv.reads.watch_poll import WatchPoll
@@ -102,9 +103,10 @@ def _poll(state: State, op: Any) -> bytes:
         poll = WatchPoll(state, Watch.from_wire(op))
     except OperationRejectedError as error:
         return error.pack_response(state.revision)
-    version_ids = poll.find_changes_by_key(state)
-    assert version_ids is not None
-    events, _size = poll.read(state, version_ids, state.last_id)
+    search = ChangeSearch(state, poll.range, poll.position)
+    while not search.is_complete:
+        search.step(state)
+    events, _size = poll.read(state, *search.changes_after(poll.position, INT_MAX))
     return poll.pack_response(state, events)
 
 

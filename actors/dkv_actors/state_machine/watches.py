@@ -23,12 +23,13 @@ from dkv._limits import MAX_SUB_REVISIONS, MS, NEVER_US
 from dkv._packing import unpack_fast
 from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
+from dkv_actors.core.kv.reads.change_search import ChangeSearches
 from dkv_actors.core.kv.reads.range_index import ALL_KEYS, KeyRange, RangeIndex, contains_any
-from dkv_actors.core.kv.reads.watch_poll import MAX_DIRECT_LOOKUPS, WatchPoll
+from dkv_actors.core.kv.reads.watch_poll import WatchPoll
 from dkv_actors.core.kv.response import OperationRejectedError, pack_rejection
 from dkv_actors.core.kv.sorted_set import SortedSet
 from dkv_actors.core.kv.state import ChangedKey, State
-from dkv_actors.core.kv.steps import OPERATION_US, STEP_US
+from dkv_actors.core.kv.steps import KEYS_PER_STEP, OPERATION_US, STEP_US
 from dkv_actors.core.limits import WATCH_MARGIN_MS, WATCH_RESPONSE_BYTES
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import AwaitChanges, MemberWatches, ReadResponse, WatchPush
@@ -45,6 +46,10 @@ _SHARED_PUSH_US = 40
 # How many bytes can be read, and how many keys compared, per microsecond of the budget.
 _BYTES_PER_US = 32
 _COMPARISONS_PER_US = 8
+# The time to scan a small version in the store.
+_SCANNED_VERSION_US = 3
+# Comparing up to this many buffered changes is cheaper than any search.
+_FEW_CHANGES = 256
 # At least this many recent changes are buffered, which is enough for the largest revision.
 _MIN_RECENT_CHANGES = MAX_SUB_REVISIONS
 # In memory, a cached segment of the history is about as large as one response.
@@ -132,6 +137,7 @@ class Watches:
         self._recent_after_id = 0
         self._had_poll_since_trim = False
         self._segment_cache: deque[_ChangeSegment] = deque(maxlen=_MAX_CACHED_SEGMENTS)
+        self._searches = ChangeSearches()
         self._hint_reporter = HintReporter(runner, self._list_hinted_ranges)
         self._hint_matcher = HintMatcher(runner)
 
@@ -399,15 +405,22 @@ class Watches:
         recent = self._recent
         is_buffered = poll.position >= self._recent_after_id
         first = _index_after(recent, poll.position)
-        is_almost_synced = is_buffered and len(recent) - first <= MAX_DIRECT_LOOKUPS
-        if not is_almost_synced and (ids := poll.find_changes_by_key(state)) is not None:
-            return ids, state.last_id
+        search = None
+        if not is_buffered or len(recent) - first > _FEW_CHANGES:
+            if poll.is_single_key_unchanged(state):
+                return [], state.last_id
+            search = self._searches.advance(state, poll, self._estimate_scan_us(state, poll))
+        if search and search.is_complete:
+            # A filter may drop some changes, so offer more than the poll asks for.
+            return search.changes_after(poll.position, poll.op.limit + KEYS_PER_STEP)
         if is_buffered:
             stop = first + _MIN_RECENT_CHANGES
             changes = recent[first:stop]
             through_id = recent[stop].version_id - 1 if stop < len(recent) else state.last_id
         elif poll.is_compacted(state, poll.position + 1):
             raise poll.compacted_error(state)
+        elif search and search.has_turn and not self._cached_segment(poll.position):
+            return [], poll.position
         else:
             after_id = poll.position
             segment = self._cached_segment(after_id) or self._read_segment(state, after_id)
@@ -424,7 +437,15 @@ class Watches:
         # up to `purged_id` may already have been deleted.
         if ids and ids[0] <= state.purged_id and poll.is_compacted(state, ids[0]):
             raise poll.compacted_error(state)
+        if search:
+            search.record_scan(len(changes), len(ids), poll.op.limit)
         return ids, through_id
+
+    def _estimate_scan_us(self, state: State, poll: _Poll) -> int:
+        count = state.keys.count_versions_after(poll.position)
+        if poll.position >= self._recent_after_id:
+            return count // _COMPARISONS_PER_US
+        return _SEGMENT_BYTES // _BYTES_PER_US + count * _SCANNED_VERSION_US
 
     def _cached_segment(self, after_id: int) -> _ChangeSegment | None:
         for segment in self._segment_cache:

@@ -51,6 +51,10 @@ class KeyLog:
         self.ids.append(version_id)
         self.keys.append(key)
 
+    def count_after(self, version_id: int) -> int:
+        """Return the number of versions with a higher id."""
+        return len(self.ids) - bisect_right(self.ids, version_id)
+
     def trim(self, through_id: int) -> bool:
         """Remove one step's worth of the versions up to `through_id`. Return whether any remain."""
         excess = bisect_right(self.ids, through_id)
@@ -203,6 +207,19 @@ class Keys:
         elif recently_deleted := _filter_range(self.deletions.keys[start_index:], start, end):
             keys = (key for key, _duplicates in groupby(merge(keys, sorted(recently_deleted))))
         return takewhile(end.__gt__, keys) if end else keys
+
+    def has_more_than(self, limit: int, start: bytes, end: bytes, version_id: int) -> bool:
+        """Estimate whether `between` yields more than `limit` keys, without visiting them."""
+        count = self.live.count(start, end or None, limit)
+        if self.deletions.count_after(version_id) > KEYS_PER_STEP:
+            count += self.deleted.count(start, end or None, limit)
+        return count > limit
+
+    def count_versions_after(self, version_id: int) -> int:
+        """Return the number of puts and deletions after a version id that is not compacted."""
+        # A creation adds no version to the history, and a deletion adds two.
+        correction = self.creations.count_after(version_id) - self.deletions.count_after(version_id)
+        return self.usage.history_after(version_id).versions + correction
 
     def count(self, start: bytes, end: bytes, version_id: int) -> Steps[int]:
         """Count the keys that a range contained at some point. The arguments are as in `between`.

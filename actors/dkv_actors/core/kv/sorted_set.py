@@ -10,6 +10,7 @@ collection. Unscanned blocks would pile up until one collection paused the node 
 """
 
 import gc
+import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
@@ -95,12 +96,13 @@ class SortedSet(Generic[T]):
         for index in range(first_block + 1, len(self._blocks)):
             yield from self._blocks[index]
 
-    def count(self, start: T, end: T | None) -> int:
+    def count(self, start: T, end: T | None, limit: int = sys.maxsize) -> int:
         """Count the values in a range. A million values take about a millisecond.
 
         Args:
             start: The inclusive lower bound.
             end: The exclusive upper bound, at least `start`. None means unbounded.
+            limit: Counting may stop once the result exceeds this.
         """
         first_block = self._find_block(start)
         count = -bisect_left(self._blocks[first_block], start)
@@ -108,6 +110,8 @@ class SortedSet(Generic[T]):
         if end is not None:
             last_block = self._find_block(end)
             count += bisect_left(self._blocks[last_block], end)
+        # Every block after the first has a value.
+        last_block = min(last_block, first_block + limit + 2)
         return count + sum(map(len, self._blocks[first_block:last_block]))
 
     def drop_last(self, count: int) -> bool:

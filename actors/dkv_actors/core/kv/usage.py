@@ -151,6 +151,17 @@ class Usage:
         block.replaced_ids.append(replaced_id)
         block.totals.append(self.total_bytes)
 
+    def replaced_id(self, version_id: int) -> int:
+        """Return the id of the value that an uncompacted write replaced, or 0 if not known.
+
+        A creation replaces no value. The result is also 0 for the rare deletion whose two entries
+        are in different blocks.
+        """
+        block = self._ledger[self._find_block(version_id)]
+        entry = bisect_left(block.ids, version_id)
+        is_found = entry < len(block.ids) and block.ids[entry] == version_id
+        return block.replaced_ids[entry] if is_found else 0
+
     def replaced_values(self, through_id: int) -> Iterator[Iterator[Garbage]]:
         """Yield the unpurged values that the writes up to a version id replaced, in sorted runs.
 

@@ -14,8 +14,6 @@ version ids for other changes. A cursor therefore also names the log entry at wh
 node serves it only if it has applied that entry, as in Raft's consistency check (thesis, §3.5).
 """
 
-from itertools import islice
-
 from msgspec import Raw
 from msgspec.msgpack import encode
 from msgspec.structs import replace
@@ -31,12 +29,9 @@ from dkv_actors.core.kv.key_index import latest_id
 from dkv_actors.core.kv.reads.range_index import KeyRange
 from dkv_actors.core.kv.response import OperationRejectedError, pack_response
 from dkv_actors.core.kv.state import State
-from dkv_actors.core.kv.steps import STEP_US
 from dkv_actors.core.kv.version import Version, last_id_in, version_bytes
 from dkv_actors.core.limits import WATCH_RESPONSE_BYTES
 
-# Searching up to this many keys or changes in memory is cheaper than scanning the store.
-MAX_DIRECT_LOOKUPS = 256
 _EVENT_US = 1
 # What a push costs in addition to its events. This covers its cursors and other fields.
 _PUSH_OVERHEAD_BYTES = 128
@@ -53,6 +48,7 @@ class WatchPoll:
         op: The client's request.
         range: The watched keys.
         position: The version id up to which all changes have been delivered or filtered out.
+        may_start_search: False once a `ChangeSearch` for this poll has been too much for one step.
     """
 
     def __init__(self, state: State, op: ops.Watch) -> None:
@@ -67,7 +63,7 @@ class WatchPoll:
         self.op = op
         self.range: KeyRange = (op.start, op.end)
         self.position = state.last_id
-        self._is_key_search_too_slow = False
+        self.may_start_search = True
         if op.cursor:
             if op.revision:
                 raise InvalidRequestError(
@@ -135,39 +131,13 @@ class WatchPoll:
         if version_id > self.position:
             self.position = version_id
 
-    def find_changes_by_key(self, state: State) -> list[int] | None:
-        """Find the changes after `position` by walking back through each watched key's versions.
+    def is_single_key_unchanged(self, state: State) -> bool:
+        """Return whether the poll is for one key that has not changed since `position`.
 
-        Returns:
-            The sorted ids of all pending changes in the range. None if the search would take too
-            long, or if compaction may have removed some changes.
+        The key index can tell even if `position` is compacted.
         """
         start, end = self.range
-        if self.position < state.compacted_id:
-            is_single_key = end == start + b"\0"
-            if is_single_key and 0 < latest_id(state.key_index.get(start)) <= self.position:
-                return []
-            return None
-        if self._is_key_search_too_slow:
-            return None
-        keys = list(islice(state.keys.between(start, end, self.position), MAX_DIRECT_LOOKUPS + 1))
-        # The budget adds up estimated CPU time in microseconds. The search may take STEP_US.
-        state.budget.charge(len(keys) // 2)
-        if len(keys) > MAX_DIRECT_LOOKUPS:
-            self._is_key_search_too_slow = True
-            return None
-        latest_ids = [latest_id(state.key_index[key]) for key in keys]
-        ids = [version_id for version_id in latest_ids if version_id > self.position]
-        limit_us = state.budget.spent_us + STEP_US
-        # The list doubles as a work queue: the loop also visits the ids that it appends.
-        for version_id in ids:
-            if state.budget.spent_us > limit_us:
-                self._is_key_search_too_slow = True
-                return None
-            previous_id = state.version(version_id).previous_id
-            if previous_id > self.position:
-                ids.append(previous_id)
-        return sorted(ids)
+        return end == start + b"\0" and 0 < latest_id(state.key_index.get(start)) <= self.position
 
     def read(self, state: State, ids: list[int], through_id: int) -> tuple[list[Raw], int]:
         """Read events, and advance to `through_id` or until the response is full.
