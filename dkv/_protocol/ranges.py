@@ -1,5 +1,6 @@
 """Key ranges. A range is the half-open interval [start, end); an empty end means no upper bound."""
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from dkv._errors import Code
@@ -44,6 +45,28 @@ def end_of_prefix(prefix: bytes) -> bytes:
     if not stem:
         return b""
     return stem[:-1] + bytes((stem[-1] + 1,))
+
+
+def find_written_key(
+    prefix: bytes, key: bytes, ranges: Iterable[tuple[bytes, bytes]]
+) -> bytes | None:
+    """Match a write in the log against a prefix.
+
+    Args:
+        prefix: The prefix.
+        key: The `key` of a `CommandSummary`.
+        ranges: Its `ranges`.
+
+    Returns:
+        The key under which to list the write, or None if it is outside the prefix. For a range,
+        that is its start, which may lie before the prefix.
+    """
+    if key.startswith(prefix):
+        return key
+    for start, end in ranges:
+        if start.startswith(prefix) or (start < prefix and (not end or prefix < end)):
+            return start
+    return None
 
 
 def check_range(start: bytes, end: bytes) -> None:

@@ -416,12 +416,14 @@ class CommandSummary(ArrayResult, frozen=True):
 
     Attributes:
         op: The operation's name.
-        key: The key. For a transaction, one of its keys.
+        key: The key, or the start of one of `ranges`.
         author: The name of the client.
         revision: The resulting revision.
         value_bytes: The size of the values.
         session: The client's session id, or 0.
         code: "ok", or the error code with which the write was rejected.
+        ranges: All that the operation may write, as pairs of start and end. Empty if that is only
+            `key`.
     """
 
     op: str
@@ -431,6 +433,7 @@ class CommandSummary(ArrayResult, frozen=True):
     value_bytes: int
     session: int
     code: str
+    ranges: tuple[tuple[bytes, bytes], ...] = ()
 
 
 class EntrySummary(MapResult, frozen=True):

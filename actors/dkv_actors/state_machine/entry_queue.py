@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from dkv._limits import NEVER_US
 from dkv_actors.core.counters import Counters
-from dkv_actors.core.kv.apply import NO_RESULTS, Applier, EntryResults
+from dkv_actors.core.kv.apply import Applier, EntryResults
 from dkv_actors.core.kv.reads.tail import AppliedEntries
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import TURN_WORK_US, Steps
@@ -165,7 +165,7 @@ class EntryQueue:
                 batch=results.batch, responses=results.responses, received_us=item.queued_us
             )
             outbox.append((GATEWAY, msg))
-        elif results is not NO_RESULTS:  # The entry holds requests that were proposed elsewhere.
+        elif results.node:  # The entry holds requests that were proposed elsewhere.
             counts["entries_proposed_elsewhere"] += 1
         elif item.entry.kind == EntryKind.EXPIRE:
             # The leader waits for a report after each EXPIRE entry. A new reporter sends one even

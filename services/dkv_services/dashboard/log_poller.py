@@ -165,7 +165,7 @@ class LogPoller:
                 EntryView(index, term, entry.timestamp_ms, commands, latency_ms)
             )
             if is_new and latency_ms is not None:
-                write_count = sum(command.key is not None for command in commands)
+                write_count = sum(bool(command.key and command.author) for command in commands)
                 self._model.record_latency(latency_ms, write_count)
         recent_log.record_timing(index, term, self._node.name, timing)
 
@@ -176,9 +176,11 @@ def _to_ms(microseconds: int | None) -> float | None:
 
 def _describe_entry(entry: EntrySummary) -> list[CommandView]:
     kind = entry.kind
-    if kind != "commands":
-        return [CommandView(_ENTRY_LABELS.get(kind, kind))]
-    return [_describe_command(command) for command in entry.commands if command.op != "lease_renew"]
+    commands = [_describe_command(each) for each in entry.commands if each.op != "lease_renew"]
+    if kind == "commands":
+        return commands
+    # An entry that expires leases has a command for the keys of each.
+    return [CommandView(_ENTRY_LABELS.get(kind, kind)), *commands]
 
 
 def _describe_command(command: CommandSummary) -> CommandView:
@@ -195,4 +197,5 @@ def _describe_command(command: CommandSummary) -> CommandView:
         revision=command.revision or 0,
         value_bytes=command.value_bytes if has_value else None,
         error_code=error_code,
+        ranges=command.ranges,
     )

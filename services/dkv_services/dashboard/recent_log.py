@@ -5,13 +5,16 @@ The rows are built once and shared by all browsers.
 """
 
 from collections import deque
+from collections.abc import Sequence
 from typing import NamedTuple
 
+from dkv._protocol.ranges import find_written_key
 from dkv_services.dashboard.payloads import LogRow
 from dkv_services.formatting.json_values import to_json_value
 
 MAX_COMMANDS = 50_000
-MAX_BYTES = 32 * 1024 * 1024  # The total size of the keys and author names.
+MAX_BYTES = 32 * 1024 * 1024  # The total size of the keys, ranges and author names.
+_RANGE_OVERHEAD_BYTES = 128
 _MAX_PENDING_TIMINGS = 4_096
 # These operations change keys even if their command has no key.
 _MULTI_KEY_OPERATIONS = ("lease revoke", "delete range", "copy")
@@ -28,6 +31,7 @@ class CommandView(NamedTuple):
         value_bytes: The size of the value, if the command has one.
         error_code: Why the command was rejected. Empty if it succeeded.
         detail: The description of an access control change.
+        ranges: All that the command may write, unless that is only `key`.
     """
 
     op: str
@@ -37,6 +41,18 @@ class CommandView(NamedTuple):
     value_bytes: int | None = None
     error_code: str = ""
     detail: bytes | None = None
+    ranges: Sequence[tuple[bytes, bytes]] = ()
+
+    @property
+    def changes_keys(self) -> bool:
+        """Whether the command may put or delete keys."""
+        return self.key is not None or bool(self.ranges) or self.op in _MULTI_KEY_OPERATIONS
+
+    @property
+    def size_bytes(self) -> int:
+        """What the command counts towards `MAX_BYTES`."""
+        size = len(self.key or self.detail or b"") + len(self.author)
+        return size + sum(len(start + end) + _RANGE_OVERHEAD_BYTES for start, end in self.ranges)
 
 
 class EntryTiming(NamedTuple):
@@ -63,13 +79,13 @@ class EntryView:
 
     Attributes:
         rows: One row per command.
-        keys: The raw key of each row, for filtering.
+        commands: The command of each row, for filtering.
         timings: The timings by node name.
         added_at_version: The `RecentLog.version` that added the entry.
         size_bytes: What the entry counts towards `MAX_BYTES`.
     """
 
-    __slots__ = ("added_at_version", "index", "keys", "rows", "size_bytes", "term", "timings")
+    __slots__ = ("added_at_version", "commands", "index", "rows", "size_bytes", "term", "timings")
 
     def __init__(
         self,
@@ -81,7 +97,7 @@ class EntryView:
     ) -> None:
         self.index = index
         self.term = term
-        self.keys = [command.key for command in commands]
+        self.commands = commands
         self.rows = [
             LogRow(
                 log_index=index,
@@ -101,16 +117,14 @@ class EntryView:
         ]
         self.timings: dict[str, EntryTiming] = {}
         self.added_at_version = 0
-        self.size_bytes = sum(
-            len(command.key or command.detail or b"") + len(command.author) for command in commands
-        )
+        self.size_bytes = sum(command.size_bytes for command in commands)
 
 
 class EntryFilter(NamedTuple):
     """Selects log rows. The defaults match every row.
 
     Attributes:
-        prefix: The required key prefix.
+        prefix: Selects the commands that may write a key with this prefix.
         author: The required author, matched exactly.
         only_key_changes: Whether to omit commands that do not change keys.
     """
@@ -123,18 +137,17 @@ class EntryFilter(NamedTuple):
         """Return the entry's matching rows."""
         if not (self.prefix or self.author or self.only_key_changes):
             return entry.rows
-        return [
-            row for key, row in zip(entry.keys, entry.rows, strict=True) if self._matches(key, row)
-        ]
-
-    def _matches(self, key: bytes | None, row: LogRow) -> bool:
-        if self.author and row.author != self.author:
-            return False
-        if key is not None:
-            return key.startswith(self.prefix)
-        if self.prefix:
-            return False
-        return not self.only_key_changes or row.op in _MULTI_KEY_OPERATIONS
+        rows = []
+        for command, row in zip(entry.commands, entry.rows, strict=True):
+            if self.author and command.author != self.author:
+                continue
+            if self.prefix:
+                key = find_written_key(self.prefix, command.key or b"", command.ranges)
+                if key is not None:
+                    rows.append(row._replace(key=to_json_value(key)))
+            elif not self.only_key_changes or command.changes_keys:
+                rows.append(row)
+        return rows
 
 
 class NewRows(NamedTuple):

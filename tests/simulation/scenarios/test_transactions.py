@@ -183,7 +183,8 @@ def test_tail_shows_no_value_of_transaction() -> None:
     execute_op(world, "n1", ("add", b"b"))
     items = world.call("n1", "tail", after=1, prefix=b"b").result["items"]
     commands = [CommandSummary(*row) for item in items for row in item["commands"]]
+    ranges = (b"a", b"a\0"), (b"b", b"b\0")
     assert commands == [
-        CommandSummary("txn", b"b", "insecure", revision=2, value_bytes=6, session=0, code="ok"),
+        CommandSummary("txn", b"b", "insecure", 2, 6, session=0, code="ok", ranges=ranges),
         CommandSummary("add", b"b", "insecure", revision=3, value_bytes=0, session=0, code="ok"),
     ]

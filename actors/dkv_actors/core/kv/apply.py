@@ -21,6 +21,7 @@ from contextlib import suppress
 from typing import Any, get_args
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dkv._errors import Code, ExitCode, FatalError
 from dkv._limits import KIB, MAX_SUB_REVISIONS
@@ -60,6 +61,14 @@ _TXN_BYTES_PARSED_PER_US = 10
 _LEASE_EXPIRY_US = 2 * OPERATION_US  # The estimated time to end a lease, apart from its keys.
 
 
+class LeaseDeletion(Struct, frozen=True, gc=False):
+    """The keys that the end of a lease has deleted in one revision. Expiry has no author."""
+
+    author: str
+    revision: int
+    keys: tuple[bytes, ...]
+
+
 class EntryResults(Struct, frozen=True, gc=False):
     """The outcome of applying one log entry.
 
@@ -71,6 +80,7 @@ class EntryResults(Struct, frozen=True, gc=False):
         operation_count: The number of operations in the requests, less those of other entries.
         partial: For a request that spans several entries, the indexes of the operations that this
             one executed. The key is the request's index.
+        lease_deletions: The keys that were deleted with their lease, which the entry does not name.
     """
 
     node: str
@@ -79,6 +89,7 @@ class EntryResults(Struct, frozen=True, gc=False):
     responses: tuple[bytes, ...]
     operation_count: int
     partial: dict[int, range]
+    lease_deletions: tuple[LeaseDeletion, ...] = ()
 
 
 NO_RESULTS = EntryResults(node="", boot_id=0, batch=0, responses=(), operation_count=0, partial={})
@@ -106,6 +117,7 @@ class Applier:
         self._entry_budget = EntryBudget()
         self._executed_part: range | None = None  # None stands for the whole request.
         self._raw_op: RawOp = ()
+        self._lease_deletions: list[LeaseDeletion] = []
         # A handler returns the operation's result, or raises `OperationRejectedError`.
         self._handlers: dict[type, Callable[[Any], object]] = {
             ops.Put: self._put,
@@ -147,7 +159,7 @@ class Applier:
             entry: The committed entry that follows `State.applied_index`.
 
         Returns:
-            The responses to the entry's requests, or `NO_RESULTS` for an internal entry.
+            The responses to the entry's requests, of which an internal entry has none.
 
         Raises:
             FatalError: This replica has diverged, or a newer release wrote the entry.
@@ -175,6 +187,9 @@ class Applier:
         else:
             yield from self._apply_internal(entry)
             results = NO_RESULTS
+        if self._lease_deletions:
+            results = replace(results, lease_deletions=tuple(self._lease_deletions))
+            self._lease_deletions.clear()
         state.finish_entry(entry)
         return results
 
@@ -352,6 +367,13 @@ class Applier:
         """Delete keys that the entry does not name, or raise `EntryFullError`."""
         self._entry_budget.spend(ImplicitWrites(len(keys), sum(map(len, keys))))
         self._write(dict.fromkeys(keys, KeyWrite(value=None, lease=lease)))
+        if lease:
+            self._record_lease_deletion(keys)
+
+    def _record_lease_deletion(self, keys: Collection[bytes]) -> None:
+        if keys:
+            deletion = LeaseDeletion(self._caller.name, self._state.revision, tuple(keys))
+            self._lease_deletions.append(deletion)
 
     def _write(self, changes: WriteSet) -> None:
         """Write the changes, if there are any, as one new revision."""
@@ -472,6 +494,10 @@ class Applier:
         for lease, ttl_ms in evaluator.granted_leases.items():
             state.set_lease(lease, ttl_ms, lease_owner(self._caller))
         self._write(evaluator.changes)
+        if evaluator.revoked_leases:
+            changes = evaluator.changes.items()
+            keys = [key for key, write in changes if write.lease and write.value is None]
+            self._record_lease_deletion(keys)
         for lease in evaluator.revoked_leases:
             state.remove_lease(lease)
         return TxnResult(branch.succeeded, branch.results, state.revision, change_count)

@@ -29,7 +29,7 @@ _COLUMNS = ("time", "index", "term", "op", "author", "revision", "size", "took",
     metavar="NAME",
     help="Read the log from this node only. Can be repeated.",
 )
-@click.option("--prefix", type=BYTES, help="Print only writes to keys with this prefix.")
+@click.option("--prefix", type=BYTES, help="Print only writes that overlap this prefix.")
 @click.option(
     "--author",
     type=IDENTIFIER,
@@ -57,8 +57,9 @@ def tail(
     Requires the admin role. TOOK is the time from the leader's proposal until the first node
     applied the write. Values are not shown.
 
-    A transaction is shown with one of its keys. The table omits lease renewals and no-op entries;
-    use -o jsonl to include them. To follow keys and values, use `dkvctl watch`.
+    A write of several keys is shown with one of them, or with the start of its range. The keys of
+    an expired or revoked lease are shown as lease_delete. The table omits lease renewals and no-op
+    entries; use -o jsonl to include them. To follow keys and values, use `dkvctl watch`.
     """
     if global_options.output_format == "raw":
         raise click.UsageError(

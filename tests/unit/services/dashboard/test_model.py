@@ -263,7 +263,7 @@ class FakeLog:
             "proposer": "n1",
             "size_bytes": 9,
             "timestamp_ms": 5,
-            "commands": [command],
+            "commands": [command] if kind == "commands" else [],
         }
         self.entries.append(item | times)
 

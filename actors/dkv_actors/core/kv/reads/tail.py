@@ -1,13 +1,16 @@
 """A buffer of recently applied log entries, and their summaries for the `tail` operation.
 
 Buffering an entry only stores references. When a client requests the entry, it is decoded and each
-of its commands is summarized. Summaries never contain values.
+of its commands is summarized. Summaries never contain values. The keys that the end of a lease
+deletes are not in the entry, and get a summary of their own.
 
 The log can contain malformed operations, so this module inspects operations in their raw form. An
 unknown operation name is replaced by a placeholder.
 """
 
 from collections.abc import Iterator
+from heapq import merge
+from operator import attrgetter
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -18,12 +21,13 @@ from dkv._limits import INT_MAX, MIB, MS, RequestLimits
 from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.ops import UNKNOWN_OPERATION, operation_name
-from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.ranges import end_of_prefix, find_written_key
 from dkv._protocol.results import CommandSummary, EntrySummary
 from dkv._protocol.schema import Operation, RawOp
-from dkv._protocol.txn import decode_txn
+from dkv._protocol.txn import TxnCompare, decode_txn
 from dkv._protocol.validation import Validator
-from dkv_actors.core.kv.apply import EntryResults
+from dkv_actors.core.kv.apply import EntryResults, LeaseDeletion
+from dkv_actors.core.kv.reads.range_index import KeyRange
 from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.entries import Entry, EntryKind
@@ -43,6 +47,7 @@ class _OperationInfo(NamedTuple):
     name: str
     key: bytes = b""
     value_bytes: int = 0
+    ranges: tuple[KeyRange, ...] = ()
 
 
 class _BufferedEntry(Struct, frozen=True, gc=False):
@@ -90,6 +95,8 @@ class AppliedEntries:
         """
         size = len(entry.payload) + sum(map(len, results.responses))
         size += _ENTRY_OVERHEAD_BYTES + results.operation_count * _OPERATION_OVERHEAD_BYTES
+        for deletion in results.lease_deletions:
+            size += sum(map(len, deletion.keys)) + len(deletion.keys) * _OPERATION_OVERHEAD_BYTES
         self._by_index[entry.index] = _BufferedEntry(
             entry, results, times, committed_us, now_us, size
         )
@@ -130,22 +137,37 @@ class AppliedEntries:
     def _matching_commands(
         self, item: _BufferedEntry, query: TailQuery
     ) -> Iterator[CommandSummary]:
+        commands = self._summarize_requests(item, query.author)
+        deletions = [
+            _summarize_lease_deletion(deletion)
+            for deletion in item.results.lease_deletions
+            if query.author in ("", deletion.author)
+        ]
+        for command in merge(commands, deletions, key=attrgetter("revision")):
+            # An access change affects no key, so a prefix filter must never match it.
+            if query.prefix and command.op.startswith("access_"):
+                continue
+            key = find_written_key(query.prefix, command.key, command.ranges)
+            if key is not None:
+                yield replace(command, key=key)
+
+    def _summarize_requests(self, item: _BufferedEntry, author: str) -> Iterator[CommandSummary]:
         requests = read_batch(item.entry.payload).requests if item.results.operation_count else ()
         for index, request in enumerate(requests):
-            if query.author in ("", request.author):
+            if author in ("", request.author):
                 response = item.results.responses[index]
                 executed = item.results.partial.get(index, range(len(request.ops)))
-                yield from self._summarize_request(request, response, executed, query.prefix)
+                yield from self._summarize_request(request, response, executed)
 
     def _summarize_request(
-        self, request: Request, packed_response: bytes, executed: range, prefix: bytes
+        self, request: Request, packed_response: bytes, executed: range
     ) -> Iterator[CommandSummary]:
         response = unpack_response(packed_response)
         codes = {error.op_index: Code(error.code).name.lower() for error in response.errors}
         request_code = codes.get(None, "ok")
         for index, (raw_op, result) in enumerate(zip(request.ops, response.results, strict=False)):
-            info = self._describe_operation(raw_op, prefix)
-            if index in executed and info.key.startswith(prefix):
+            if index in executed:
+                info = self._describe_operation(raw_op)
                 yield CommandSummary(
                     op=info.name,
                     key=info.key,
@@ -154,32 +176,26 @@ class AppliedEntries:
                     value_bytes=info.value_bytes,
                     session=request.session,
                     code=codes.get(index, request_code),
+                    ranges=info.ranges,
                 )
 
-    def _describe_operation(self, raw_op: RawOp, prefix: bytes) -> _OperationInfo:
+    def _describe_operation(self, raw_op: RawOp) -> _OperationInfo:
         info = _inspect_raw(raw_op)
         if info.name.startswith("access_"):
-            # An access change affects no key, so a prefix filter must never match it.
-            return _OperationInfo(info.name, b"" if prefix else self._describe_access(raw_op))
-        # "txn" and its read-only variant "read_txn" take the encoded transaction as their first
-        # argument. `_inspect_raw` has returned that argument as the key.
-        if info.name in ("txn", "read_txn"):
-            return self._describe_txn(info.name, body=info.key, prefix=prefix)
-        return info if len(info.key) <= self._max_key_bytes else info._replace(key=b"")
-
-    def _describe_txn(self, name: str, body: bytes, prefix: bytes) -> _OperationInfo:
-        """Describe a transaction by the first key that it may write, preferably under `prefix`."""
+            return _OperationInfo(info.name, self._describe_access(raw_op))
         try:
-            txn = decode_txn(body, self._validator)
+            op = self._validator.parse(raw_op)
+            is_txn = isinstance(op, ops.Txn)
+            parts = list(decode_txn(info.key, self._validator).parts()) if is_txn else [op]
         except InvalidRequestError:
-            return _OperationInfo(name)
-        parts = [
-            _inspect_raw(part.to_wire()) for part in txn.parts() if isinstance(part, Operation)
-        ]
-        keys = [part.key for part in parts if part.key and ops.OPERATIONS[part.name].is_mutation]
-        keys.sort(key=lambda key: not key.startswith(prefix))
-        value_bytes = sum(part.value_bytes for part in parts)
-        return _OperationInfo(name, keys[0] if keys else b"", value_bytes)
+            return info if self._is_key(info) else info._replace(key=b"")
+        ranges = [key_range for part in parts for key_range in _written_ranges(part)]
+        value_bytes = sum(len(part.value) for part in parts if isinstance(part, ops.Put))
+        return _describe_ranges(info.name, ranges, value_bytes)
+
+    def _is_key(self, info: _OperationInfo) -> bool:
+        # The first argument of a transaction is its encoded body, which contains values.
+        return info.name not in ("txn", "read_txn") and len(info.key) <= self._max_key_bytes
 
     def _describe_access(self, raw_op: RawOp) -> bytes:
         """Return the text that stands in for an access change's key, such as `web reader`."""
@@ -209,6 +225,42 @@ class AppliedEntries:
             ):
                 return op.name.encode()
         return b""
+
+
+def _written_ranges(op: Operation | TxnCompare) -> list[KeyRange]:
+    """Return the ranges that an operation names and may write. A copy's destination comes first."""
+    match op:
+        case ops.Put(sequential=True):
+            # It is listed under its argument, which a number with leading zeros extends.
+            return [(op.key, op.key + b"\0"), (op.key + b"0", op.key + b"1")]
+        case ops.Put() | ops.Add() | ops.Delete():
+            return [(op.key, op.key + b"\0")]
+        case ops.DeleteRange():
+            return [(op.start, op.end)]
+        case ops.Copy():
+            prefixes = (op.to, op.prefix) if op.move else (op.to,)
+            return [(prefix, end_of_prefix(prefix)) for prefix in prefixes]
+    return []
+
+
+def _describe_ranges(name: str, ranges: list[KeyRange], value_bytes: int = 0) -> _OperationInfo:
+    key = ranges[0][0] if ranges else b""
+    is_single_key = ranges == [(key, key + b"\0")]
+    return _OperationInfo(name, key, value_bytes, () if is_single_key else tuple(ranges))
+
+
+def _summarize_lease_deletion(deletion: LeaseDeletion) -> CommandSummary:
+    info = _describe_ranges("lease_delete", [(key, key + b"\0") for key in deletion.keys])
+    return CommandSummary(
+        op=info.name,
+        key=info.key,
+        author=deletion.author,
+        revision=deletion.revision,
+        value_bytes=0,
+        session=0,
+        code="ok",
+        ranges=info.ranges,
+    )
 
 
 def _describe_range(start: bytes, end: bytes) -> bytes:
