@@ -10,6 +10,7 @@ subtrees:
   - caption: Developing
     entries:
       - file: docs/dynamic-configuration
+      - file: docs/deploying-configuration
       - file: docs/service-discovery
       - file: docs/locks
       - file: docs/leader-election

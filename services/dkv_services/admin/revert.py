@@ -1,10 +1,17 @@
-"""Work out what reverting one key to an earlier revision would change."""
+"""Work out what reverting keys to an earlier revision would change."""
 
-from dkv.client import Client, Compacted, Difference
+from dkv._deploy_names import NameFilter
+from dkv.client import ChangePlan, Client, Compacted, Difference
 from dkv.client._history.bounds import compacted_error
 from dkv.client._results import to_difference
 from dkv_services.formatting.text import escape, format_lease_id
 from dkv_services.tool_errors import NotFoundError, PreconditionError
+
+
+def count_hidden(plan: ChangePlan) -> int:
+    """Return how many of the keys that a revert changes are hidden, and so may be a surprise."""
+    names = NameFilter(plan.prefix)
+    return sum(bool(names.leaves_alone(change.key)) for change in plan.changes)
 
 
 def plan_key_revert(client: Client, key: bytes, revision: int) -> Difference | None:

@@ -50,7 +50,8 @@ class Terminal(ExitStack):
             del self.steps[0]
             process = self._start(["sh", "-ec", command])
             output, _ = process.communicate()
-            assert bool(process.returncode) == "".join(expected_output).startswith("Error"), output
+            must_fail = any(line.startswith("Error") for line in expected_output)
+            assert bool(process.returncode) == must_fail, output
             if expected_output:
                 assert self._mask(output.splitlines()) == self._mask(expected_output), command
 

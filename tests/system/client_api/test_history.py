@@ -68,12 +68,12 @@ def test_rejected_transaction_does_not_affect_others_in_the_pipeline(kv: Client)
     assert "128" in str(oversized)
 
 
-def test_large_values_are_reverted_in_batches_of_256_kib(kv: Client) -> None:
+def test_large_values_are_reverted_in_one_revision(kv: Client) -> None:
     for number in range(6):
         revision = kv.put(f"big/{number}", bytes(100_000)).mod_revision
     kv.delete_prefix("big/")
     assert kv.revert_prefix("big/", revision) == 6
-    assert len({item.mod_revision for item in kv.list("big/")}) == 3
+    assert len({item.mod_revision for item in kv.list("big/")}) == 1
 
 
 def test_space_merges_a_paginated_response(kv: Client) -> None:

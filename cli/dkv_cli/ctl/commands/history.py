@@ -20,7 +20,7 @@ from dkv_cli.parameter_types import BYTES, COUNT, IDENTIFIER, KEY
 from dkv_cli.prompts import confirm
 from dkv_cli.time_types import LOCAL_TIME, REVISION_OR_TIME
 from dkv_services.admin.history import read_history
-from dkv_services.admin.revert import plan_key_revert
+from dkv_services.admin.revert import count_hidden, plan_key_revert
 from dkv_services.change_filter import ChangeFilter, event_kind
 from dkv_services.formatting.items import event_to_json, format_event_value, item_to_json
 from dkv_services.formatting.json_values import JsonObject
@@ -241,6 +241,11 @@ def _print_caveats(plan: ChangePlan) -> None:
     for skipped in plan.skipped:
         if skipped.reason == "changed":
             print_note(f"skipped {escape(skipped.key)}: changed since by {escape(skipped.author)}")
+    if hidden_count := count_hidden(plan):
+        print_note(
+            f"this includes {format_count(hidden_count, 'hidden key')}, such as those of queues, "
+            "whose finished jobs would run again"
+        )
     if not plan.is_atomic:
         print_warning(
             f"this revert is not atomic: the changes of {format_count(len(plan.changes), 'key')} "

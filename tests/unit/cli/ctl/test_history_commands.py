@@ -1,0 +1,135 @@
+"""`history`, `diff` and `revert` take prefixes, authors and times, and admit what they lack."""
+
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from dkv.client._history.bounds import format_time
+from dkv.testing import MemoryCluster
+from dkv_cli.exit_codes import Exit
+from dkv_cli.time_types import LOCAL_TIME, REVISION_OR_TIME
+from tests.support.client.memory_ctl import Ctl
+from tests.support.host.platforms import linux_only
+
+
+@pytest.fixture
+def ctl() -> Iterator[Ctl]:
+    """Revisions 2 to 7, an hour apart."""
+    with MemoryCluster() as cluster:
+        alice, bob = cluster.client(name="alice"), cluster.client(name="bob")
+        for write in (
+            lambda: alice.put("c/a", "secret-1"),
+            lambda: alice.put("c/b", "secret-1"),
+            lambda: bob.put("c/a", "secret-2"),
+            lambda: bob.delete("c/b"),
+            lambda: bob.put("c2", "other"),
+            lambda: alice.put("c/a", "secret-3"),
+        ):
+            write()
+            cluster.advance(3_600)
+        yield Ctl(cluster)
+
+
+def at(ctl: Ctl, revision: int, offset_ms: int = 0) -> str:
+    (event,) = ctl.kv.history_prefix("", since_revision=revision - 1, until_revision=revision)
+    return format_time(event.timestamp_ms + offset_ms)
+
+
+def revisions(ctl: Ctl, options: str) -> list[int]:
+    return [record["mod_revision"] for record in ctl.json(f"history {options}")]
+
+
+def test_history_of_a_prefix_has_deleted_keys_and_no_values(ctl: Ctl) -> None:
+    rows = [line.split() for line in ctl.lines("history --prefix c/")[1:]]
+    assert [(row[0], *row[3:]) for row in rows] == [
+        ("7", "alice", "put", "c/a"),
+        ("5", "bob", "delete", "c/b"),
+        ("4", "bob", "put", "c/a"),
+        ("3", "alice", "put", "c/b"),
+        ("2", "alice", "put", "c/a"),
+    ]
+    assert "secret" not in ctl.run("-o json history --prefix c/").output
+    assert "secret-2" in ctl.run("history --prefix c/ --values").stdout
+    assert not ctl.run("history --prefix c/").stderr
+
+
+def test_filters_have_the_meaning_of_the_backups_log(ctl: Ctl) -> None:
+    assert revisions(ctl, "--prefix c/ --author bob") == [5, 4]
+    assert revisions(ctl, "--prefix c/ --author bob --limit 1") == [5]
+    assert revisions(ctl, "--prefix c/ --event delete") == [5]
+    assert revisions(ctl, "--prefix c --since-revision 5") == [7, 6]
+    assert revisions(ctl, f"--prefix c/ --since {at(ctl, 3)} --until {at(ctl, 5)}") == [5, 4, 3]
+    assert revisions(ctl, f"c/a --since {at(ctl, 2, 1)} --until {at(ctl, 7, -1)}") == [4]
+    assert revisions(ctl, "--prefix c/ --author nobody") == []
+    assert not ctl.run("history --prefix c/ --since-revision 7").output
+    ctl.run("history", Exit.USAGE)
+    ctl.run("history c/a --prefix c/", Exit.USAGE)
+
+
+def test_diff_and_revert_take_times(ctl: Ctl) -> None:
+    assert ctl.json(f"diff c/ {at(ctl, 3)} {at(ctl, 7, -1)}") == ctl.json("diff c/ 3 6")
+    assert [record["author"] for record in ctl.json("diff c/ 3")] == ["alice", "bob"]
+    ctl.run(f"revert c/a {at(ctl, 4, 1)}")
+    assert ctl.kv.get("c/a").text == "secret-2"
+    result = ctl.json(f"revert --prefix c/ {at(ctl, 3)}")
+    assert (result["reverted"], result["atomic"], result["undo_revision"]) == (2, True, 8)
+    assert ctl.keys() == {b"c/a": b"secret-1", b"c/b": b"secret-1", b"c2": b"other"}
+
+
+def test_revert_of_an_author_lists_what_it_skips(ctl: Ctl) -> None:
+    assert "nothing to revert" in ctl.run("revert --prefix c/ 1d --author nobody").stdout
+    assert "skipped c/a: changed since by alice" in ctl.run("revert c/a 1d --author bob").stderr
+    result = ctl.json("revert --prefix c/ 1d --author bob")
+    assert result["skipped"] == [{"key": "c/a", "reason": "changed", "author": "alice"}]
+    assert ctl.keys() == {b"c/a": b"secret-3", b"c/b": b"secret-1", b"c2": b"other"}
+
+
+def test_revert_says_beforehand_what_may_surprise(ctl: Ctl) -> None:
+    for key in ("c/x", "c/y", "c/.jobs/1"):
+        good = ctl.kv.put(key, "x" * 800_000).mod_revision
+    ctl.kv.delete_prefix("c/")
+    result = ctl.run(f"revert --prefix c/ {good}")
+    assert "not atomic" in result.stdout
+    assert "not atomic" in result.stderr
+    assert "1 hidden key" in result.stderr
+
+
+def test_compacted_history_is_never_passed_off_as_complete(ctl: Ctl) -> None:
+    start, too_old = at(ctl, 6), at(ctl, 6, -1)
+    notice = f"compacted, and the history begins at revision 6 ({start}); for older changes, see"
+    ctl.kv.compact(6)
+    for line, code in (
+        ("history c/a", 0),
+        ("history --prefix c/", 0),
+        ("history --prefix c/ --limit 2", 0),
+        ("history c/b", Exit.NOT_FOUND),
+        (f"history --prefix c/ --since {too_old}", Exit.FAILED),
+        (f"history --prefix c/ --until {too_old}", Exit.FAILED),
+        ("history --prefix c/ --since-revision 5", Exit.FAILED),
+        ("history c/a --since-revision 0", Exit.FAILED),
+        ("diff c/ 5", Exit.FAILED),
+        (f"diff c/ {too_old}", Exit.FAILED),
+        ("revert c/a 5", Exit.FAILED),
+        ("revert --prefix c/ 5", Exit.FAILED),
+        (f"revert --prefix c/ {too_old} --author bob", Exit.FAILED),
+    ):
+        assert f"{notice} `dkvctl backup log`" in ctl.run(line, code).stderr, line
+    assert revisions(ctl, "--prefix c/") == [7, 4]
+    for options in ("c/a --limit 1", "--prefix c/ --limit 1", "--prefix c/ --since-revision 6"):
+        assert not ctl.run(f"history {options}").stderr
+
+
+@linux_only("time.tzset")
+def test_time_without_a_zone_is_local_unless_that_is_ambiguous(
+    ctl: Ctl, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+            time.tzset()
+            assert LOCAL_TIME("1970-01-02") == 23 * 3_600_000
+            assert REVISION_OR_TIME("20260101") == 20_260_101
+            assert "ambiguous" in ctl.run("diff c/ '2026-10-25 02:30'", Exit.USAGE).stderr
+    finally:
+        time.tzset()
