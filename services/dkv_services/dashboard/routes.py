@@ -30,12 +30,13 @@ from dkv._errors import (
 from dkv._host.clock import now_ms
 from dkv._limits import INT_MAX, MAX_VALUE_BYTES
 from dkv._protocol import ops
-from dkv._protocol.results import HistoryResult, LeasesResult
+from dkv._protocol.results import LeasesResult
 from dkv.client import AsyncClient, Item
-from dkv.client._results import Event, to_event
 from dkv_actors.core.kv.revision_gaps import gaps_from_pairs
+from dkv_services.change_filter import ChangeFilter
 from dkv_services.dashboard.auth import Auth, HttpError
 from dkv_services.dashboard.feed import Feed
+from dkv_services.dashboard.history import Position, read_folder_history, read_key_history
 from dkv_services.dashboard.listener import Handler, mark_authenticated
 from dkv_services.dashboard.model import ClusterModel
 from dkv_services.dashboard.recent_log import EntryFilter
@@ -47,8 +48,6 @@ MAX_STREAMS = 32
 _MAX_BODY_BYTES = MAX_VALUE_BYTES * 3 // 2  # Base64 adds a third to the key and the value.
 _MAX_FORM_BYTES = 4 * 1024
 _MAX_LOG_ROWS_PER_REQUEST = 1_000
-_HISTORY_PAGE_SIZE = 20
-_MAX_HISTORY_VALUE_BYTES = 64
 _MAX_INT_DIGITS = 19
 _UPDATE_INTERVAL_S = 0.1
 _SEND_TIMEOUT_S = 30.0  # A browser that stops reading is disconnected, and reconnects later.
@@ -115,6 +114,7 @@ class Routes:
             ("GET", "/api/entry"): _json_route(self._get_entry),
             ("GET", "/api/key"): _json_route(self._get_key),
             ("GET", "/api/history"): _json_route(self._get_history),
+            ("GET", "/api/changes"): _json_route(self._get_changes),
         }
         if allow_writes:
             self._protected_routes["POST", "/api/put"] = _json_route(self._put_key)
@@ -251,7 +251,7 @@ class Routes:
         return {"nodes": [(name, *timing) for name, timing in sorted(timings.items())]}
 
     async def _get_key(self, request: web.BaseRequest) -> JsonObject:
-        revision = _parse_int(request, "revision") if "revision" in request.query else None
+        revision = _parse_optional_int(request, "revision")
         item = await self._read_version(_decode_base64(request.query.get("key")), revision)
         if item is None:
             return {"found": False}
@@ -295,15 +295,24 @@ class Routes:
         return description
 
     async def _get_history(self, request: web.BaseRequest) -> JsonObject:
-        """Return one page of a key's versions, newest first and without long values."""
         key = _decode_base64(request.query.get("key"))
         token = _decode_base64(request.query.get("token", ""))
-        response = await self._kv.execute(ops.History(key, _HISTORY_PAGE_SIZE, token))
-        page = HistoryResult.from_wire(response.result)
-        return {
-            "versions": [_describe_version(to_event(item)) for item in page.versions],
-            "token": b64encode(page.token).decode(),
-        }
+        return await read_key_history(self._kv, key, token)
+
+    async def _get_changes(self, request: web.BaseRequest) -> JsonObject:
+        """Return a page of a prefix's history. `revision` and `name` come from the last page."""
+        query = request.query
+        wanted = ChangeFilter(
+            prefix=_decode_base64(query.get("prefix", "")),
+            author=query.get("author"),
+            since_ms=_parse_optional_int(request, "since_ms"),
+            until_ms=_parse_optional_int(request, "until_ms"),
+        )
+        after = None
+        if "revision" in query:
+            key = wanted.prefix + _decode_base64(query.get("name"))
+            after = Position(_parse_int(request, "revision"), key)
+        return await read_folder_history(self._kv, wanted, after)
 
     # Writes. Each is conditional on the key's `expected` revision, where 0 means "does not exist".
 
@@ -349,18 +358,6 @@ class Routes:
             message = f"cannot restore the key with its original lease {format_lease_id(lease)}"
             raise HttpError(f"{message}: {error}", _http_status(error)) from None
         return {"revision": result.mod_revision}
-
-
-def _describe_version(event: Event) -> JsonObject:
-    value = event.value or b""
-    return {
-        "revision": event.mod_revision,
-        "author": event.author,
-        "timestamp_ms": event.timestamp_ms,
-        "size": None if event.value is None else len(value),
-        "value": b64encode(value).decode() if len(value) <= _MAX_HISTORY_VALUE_BYTES else None,
-        "lease": format_lease_id(event.lease),
-    }
 
 
 def _json_route(json_handler: _JsonHandler) -> Handler:
@@ -418,6 +415,10 @@ def _parse_int(request: web.BaseRequest, name: str) -> int:
     ):
         return int(text)
     raise HttpError(f"query parameter `{name}` must be a non-negative integer")
+
+
+def _parse_optional_int(request: web.BaseRequest, name: str) -> int | None:
+    return _parse_int(request, name) if name in request.query else None
 
 
 def _decode_base64(text: object) -> bytes:

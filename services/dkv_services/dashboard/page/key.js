@@ -16,6 +16,7 @@ import {
   formatSize,
   toBase64Url,
 } from './format.js'
+import { compactionNotice, formatKind } from './history.js'
 import { fetchJson } from './requests.js'
 import { findRevision, treeRoute, treeUrl } from './tree.js'
 import { formatValue, highlightJson, plainText } from './values.js'
@@ -114,6 +115,7 @@ async function fetchKeyData({ key, revision, against }) {
 function renderPanel(route, { latestVersion, historyPage, displayedVersion, baseVersion, errorMessage }) {
   const isOld = displayedVersion?.revision !== latestVersion?.revision
   if (selection.versions[0]?.revision !== historyPage.versions[0]?.revision) Object.assign(selection, historyPage)
+  selection.start = historyPage.start
   setText($('key-error'), errorMessage)
   $('key-back').href = treeUrl({ ...route, key: '', revision: '', against: '' })
   const latestUrl = treeUrl({ ...route, revision: '', against: '' })
@@ -213,16 +215,17 @@ function renderDiff(displayedVersion, baseVersion, limit = INITIAL_DIFF_LINE_LIM
 
 function renderHistory() {
   const route = treeRoute()
-  const { versions, token, displayedVersion } = selection
-  $('key-history').hidden = !versions.length
+  const { versions, token, start, displayedVersion } = selection
+  $('key-history').hidden = !versions.length && !start
+  $('key-versions').parentElement.hidden = !versions.length
   updateChildren($('key-versions'), [
     headerRow(['Revision', 'Operation', 'Author', 'Time', createElement('span.visually-hidden', 'Changes')]),
     ...versions.map((item, i) => renderRecord(item, () => versionRow(item, versions[i + 1], route), errorRow)),
   ])
   updateChildren($('key-older'), [
-    token
-      ? button('Show older versions', loadOlderVersions)
-      : createElement('p.muted', 'No older versions are available.'),
+    ...(token ? [button('Show older versions', loadOlderVersions)] : []),
+    ...(start ? [compactionNotice(start)] : []),
+    ...(token || start ? [] : [createElement('p.muted', 'There are no older versions.')]),
   ])
   const otherRevisions = versions
     .filter(item => item.size !== null && item.revision !== displayedVersion?.revision)
@@ -234,12 +237,9 @@ function renderHistory() {
   $('key-against').parentElement.hidden = !otherRevisions.length
 }
 
-function versionRow({ revision, timestamp_ms: writtenAt, author, size, value, lease }, before, route) {
+function versionRow({ revision, timestamp_ms: writtenAt, author, size, value, kind }, before, route) {
   const authorAndTime = [author || '–', formatDateTime(writtenAt)]
-  if (size === null) {
-    const cause = lease ? `lease ${author ? 'revoked' : 'expired'}` : 'delete'
-    return row([formatNumber(revision), cause, ...authorAndTime, ''])
-  }
+  if (size === null) return row([formatNumber(revision), formatKind(kind), ...authorAndTime, ''])
   const element = row([
     link(formatNumber(revision), treeUrl({ ...route, revision, against: '' })),
     ['put ', describeValue(value, size)],
@@ -263,7 +263,7 @@ async function loadOlderVersions() {
   try {
     const page = await fetchHistory(key, token)
     if (selection.key !== key || selection.token !== token) return
-    Object.assign(selection, { versions: [...selection.versions, ...page.versions], token: page.token })
+    Object.assign(selection, page, { versions: [...selection.versions, ...page.versions] })
     renderHistory()
     // The focused button disappears after the last page.
     if (!page.token) [...$('key-versions').querySelectorAll('a')].at(-1)?.focus()

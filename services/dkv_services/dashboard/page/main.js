@@ -4,6 +4,7 @@ import { renderAccess } from './access.js'
 import { $, setText } from './elements.js'
 import { showEntry } from './entry.js'
 import { renderPart } from './failures.js'
+import { renderFolder } from './folder.js'
 import { escapeBytes, formatKey, parseKey, pluralize, toBase64Url } from './format.js'
 import { invalidateKey, renderKey } from './key.js'
 import { renderLeases } from './leases.js'
@@ -121,6 +122,7 @@ function scheduleRender() {
     if (dirty.samples) renderPart('the charts', renderPlots)
     if (dirty.tree && currentRoute().view === 'keys' && streamQuery() === stream.query) {
       renderPart('the key tree', renderTree)
+      renderPart('the history', renderFolder)
       renderKey() // This is asynchronous, and shows its errors in the key's panel.
     }
     for (const part of Object.keys(dirty)) dirty[part] = false

@@ -4,6 +4,7 @@
 import { formatKey, parseKey } from './format.js'
 
 const VIEWS = ['cluster', 'keys', 'leases', 'access']
+const TEXT_PARAMETERS = ['author', 'all', 'revision', 'against', 'history', 'since', 'until']
 const KEY_PARAMETERS = ['prefix', 'from', 'key'] // In the URL, these are escaped with `formatKey`.
 
 // Return the view and its parameters. A missing parameter is an empty string.
@@ -11,7 +12,7 @@ export function currentRoute() {
   const [, view, query] = location.hash.match(/^#?([^?]*)\??(.*)/s)
   const searchParams = new URLSearchParams(query)
   const route = { view: VIEWS.includes(view) ? view : VIEWS[0] }
-  for (const name of ['author', 'all', 'revision', 'against']) route[name] = searchParams.get(name) ?? ''
+  for (const name of TEXT_PARAMETERS) route[name] = searchParams.get(name) ?? ''
   for (const name of KEY_PARAMETERS) route[name] = parseKey(searchParams.get(name) ?? '')
   return route
 }

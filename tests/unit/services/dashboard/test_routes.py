@@ -66,6 +66,7 @@ def test_unknown_host_name_is_rejected(host: str, status: int) -> None:
         "/api/entry",
         "/api/key?key=aw==",
         "/api/history",
+        "/api/changes",
         "/x",
     ],
 )
