@@ -620,7 +620,9 @@ class AsyncMethods(ABC):
     def diff(
         self, prefix: Key, first: int, second: int = 0, *, timeout: float | None = None
     ) -> AsyncIterator[Difference]:
-        """Compare the keys under a prefix at two revisions. Only the changed keys are read.
+        """Compare the keys under a prefix at two revisions.
+
+        Only the changes are read. Like a watch, that needs a node that is in contact with a leader.
 
         Args:
             prefix: The prefix.
