@@ -35,7 +35,7 @@ class Time(click.ParamType[int]):
         if isinstance(value, int):
             return value
         if value.lower() in ("now", "latest"):
-            hint = "to include the newest changes, omit it"
+            hint = "to include the newest changes, omit this option"
             self.fail(f"{value!r} is not a valid time; {hint}", param, ctx)
         # The unit is required, because a bare number could be a Unix time or a revision.
         if match := re.fullmatch(r"([0-9.]+(?:ms|s|m|h|d))(?: ago)?", value):

@@ -553,6 +553,7 @@ class AsyncMethods(ABC):
         *,
         since_revision: int = 0,
         until_revision: int | None = None,
+        keys_only: bool = False,
         timeout: float | None = None,
     ) -> AsyncIterator[Event]:
         """Iterate over the changes under a prefix that have not been compacted.
@@ -564,13 +565,14 @@ class AsyncMethods(ABC):
             prefix: The prefix.
             since_revision: Return only the changes after this revision.
             until_revision: Return only the changes up to this revision, inclusive.
+            keys_only: Omit the values. Otherwise, many of them are held in memory at once.
             timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             An iterator of put and delete events, newest first.
         """
         history = BackwardHistory(
-            as_bytes(prefix), since_revision, until_revision, self.consistency
+            as_bytes(prefix), since_revision, until_revision, keys_only, self.consistency
         )
         return AsyncLazyResults(self._read_backwards(history, timeout))
 
@@ -770,7 +772,7 @@ class AsyncMethods(ABC):
             prefix: The prefix, which must end in "/".
             values: The whole keys, each beginning with `prefix`, and their values.
             if_revision: Fail if the prefix has changed since this revision.
-            exclude: Shell patterns for further keys and folders to leave alone, such as "*.md".
+            exclude: Shell patterns for further keys and folders to leave alone, such as `*.md`.
             timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
@@ -805,7 +807,7 @@ class AsyncMethods(ABC):
             values: The whole keys, each beginning with `prefix`, and their values.
             if_revision: Fail if the prefix has changed since this revision. If that is compacted,
                 also fail if the plan would create a key, which someone may have deleted since.
-            exclude: Shell patterns for further keys and folders to leave alone, such as "*.md".
+            exclude: Shell patterns for further keys and folders to leave alone, such as `*.md`.
             timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:

@@ -218,7 +218,7 @@ class Event(Struct, frozen=True, gc=False):
             discard all cached keys; the current keys follow as puts. A progress event means that
             every change up to `store_revision` has been delivered. Neither has a key.
         key: The key that changed.
-        value: The new value, or None for a delete.
+        value: The new value, or None for a delete, or if only keys were requested.
         mod_revision: The revision at which the key changed, or 0 if there is no key.
         create_revision: The revision that created the key.
         version: The number of puts since the key was created.

@@ -29,7 +29,7 @@ class EventKind(StrEnum):
 
 def event_kind(change: Change) -> EventKind:
     """Return the kind of a change."""
-    if change.value is not None:
+    if change.version:  # The value may have been left out.
         return EventKind.PUT
     if not change.lease:
         return EventKind.DELETE

@@ -51,7 +51,7 @@ def _to_unix_ms(time: datetime) -> int:
     if not hasattr(time, "utcoffset"):  # A test may have replaced the class `datetime`.
         raise TypeError(f"`time` must be a datetime, not {type(time).__name__}")
     if time.utcoffset() is None:
-        raise Invalid(Code.BAD_REQUEST, "`time` has no time zone; use `datetime.now(UTC)`")
+        raise Invalid(Code.BAD_REQUEST, "`time` has no time zone; give it one, such as UTC")
     return max((time - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1), 0)
 
 

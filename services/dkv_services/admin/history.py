@@ -24,7 +24,12 @@ class HistoryAnswer(NamedTuple):
 
 
 def read_history(
-    client: Client, wanted: ChangeFilter, *, single_key: bool, limit: int | None = None
+    client: Client,
+    wanted: ChangeFilter,
+    *,
+    single_key: bool,
+    keys_only: bool,
+    limit: int | None = None,
 ) -> HistoryAnswer:
     """Read the newest matching changes.
 
@@ -32,6 +37,7 @@ def read_history(
         client: The client.
         wanted: The filter.
         single_key: Take the filter's prefix as the name of a single key.
+        keys_only: Omit the values of a prefix.
         limit: The most changes to return.
 
     Raises:
@@ -52,7 +58,9 @@ def read_history(
     if single_key:
         changes = takewhile(lambda event: event.mod_revision > since, client.history(name))
     else:
-        changes = client.history_prefix(name, since_revision=since, until_revision=until)
+        changes = client.history_prefix(
+            name, since_revision=since, until_revision=until, keys_only=keys_only
+        )
     events = list(islice(filter(wanted.matches, changes), limit))
     # Ask last, because a compaction may have overtaken the reader.
     start = client.history_start(name, single_key=single_key)

@@ -109,7 +109,8 @@ async def _read_changes(
 ) -> AsyncIterator[Event]:
     """Yield the changes that follow a position: newest first, and by key within a revision."""
     group: list[Event] = []
-    async for event in kv.history_prefix(prefix, until_revision=after.revision if after else None):
+    until = after.revision if after else None
+    async for event in kv.history_prefix(prefix, until_revision=until, keys_only=True):
         if group and event.mod_revision != group[0].mod_revision:
             for change in sorted(group, key=attrgetter("key")):
                 yield change
@@ -131,14 +132,16 @@ def _describe_change(event: Event) -> JsonObject:
         "kind": event_kind(event).value,
         "author": event.author,
         "timestamp_ms": event.timestamp_ms,
-        "size": None if event.value is None else len(event.value),
     }
 
 
 def _describe_version(event: Event) -> JsonObject:
     value = event.value or b""
     is_short = len(value) <= _MAX_INLINE_VALUE_BYTES
-    return _describe_change(event) | {"value": b64encode(value).decode() if is_short else None}
+    return _describe_change(event) | {
+        "size": None if event.value is None else len(value),
+        "value": b64encode(value).decode() if is_short else None,
+    }
 
 
 def _describe_start(start: HistoryStart) -> JsonObject | None:

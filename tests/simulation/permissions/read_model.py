@@ -117,7 +117,7 @@ class ReadModel:
         ]
         if not actual:
             return False
-        actual_versions, _token = actual
+        actual_versions, _token, *_start = actual
         return list(actual_versions) == versions[:limit]
 
     def _space(self, actual: Any, prefix: bytes, **_ignored: Any) -> bool:

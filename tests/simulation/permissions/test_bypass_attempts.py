@@ -257,7 +257,7 @@ def test_forged_page_token_cannot_escape_range(world: AuthenticatedWorld, key: b
 
 
 def test_token_of_another_keys_history_is_rejected(world: AuthenticatedWorld) -> None:
-    _versions, token = world.call_as(BANK, operation("history", key=SECRET_KEY, limit=1)).result
+    token = world.call_as(BANK, operation("history", key=SECRET_KEY, limit=1)).result[1]
     assert_rejected(
         world, operation("history", key=b"web/a", limit=1, token=token), code="bad_request"
     )

@@ -21,12 +21,13 @@ EXPORTS = {
         AsyncBaseLock AsyncLock AsyncPermit AsyncElection AsyncLeaderPermit
         If Do Compare RawPrefix DELETE
         Item Written Deleted Outcome Page Event Difference LeaseInfo SpaceRow
+        HistoryStart ChangePlan SkippedKey AppliedPlan
         AccessList User RangePermission Revocation ClusterInfo MemberInfo NodeStatus
         Code DkvError RequestError Rejected Uncertain Unavailable Denied Invalid Compacted
         ConditionFailed LeaseLost LockTimeout Misconfigured CertificateError
     """,
     "dkv.recipes": """
-        Cache AsyncCache CacheChange CacheSnapshot
+        Cache AsyncCache CacheChange CacheSnapshot DecodeFailed
         Discovery AsyncDiscovery Registration AsyncRegistration
         LeaderTask AsyncLeaderTask Leadership AsyncLeadership
         ScheduledTask AsyncScheduledTask ScheduledRun AsyncScheduledRun

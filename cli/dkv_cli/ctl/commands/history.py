@@ -58,7 +58,9 @@ def history(
         raise click.UsageError("give either KEY or --prefix PREFIX")
     wanted = build_filter(prefix=key or prefix, **filters)
     with global_options.client() as client:
-        events, cut_at, error = read_history(client, wanted, single_key=bool(key), limit=limit)
+        events, cut_at, error = read_history(
+            client, wanted, single_key=bool(key), keys_only=not values, limit=limit
+        )
     if key and not events and wanted == ChangeFilter(key):
         message = f'key "{escape(key)}" not found in the current data or the retained history'
         raise CommandError(

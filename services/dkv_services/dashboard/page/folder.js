@@ -6,7 +6,7 @@
 
 import { $, button, createElement, headerRow, link, row, setText, updateChildren } from './elements.js'
 import { renderRecord } from './failures.js'
-import { formatDateTime, formatKey, formatNumber, formatSize, pluralize, toBase64Url } from './format.js'
+import { formatDateTime, formatKey, formatNumber, pluralize, toBase64Url } from './format.js'
 import { compactionNotice, formatKind } from './history.js'
 import { fetchJson } from './requests.js'
 import { currentRoute, keyUrl, routeUrl } from './route.js'
@@ -100,15 +100,15 @@ function renderChanges({ route, changes, next, start }) {
   if (hadFocus && !next) $('folder-status').focus() // The button disappears after the last page.
 }
 
-function changeRow({ name, revision, kind, size, author, timestamp_ms: writtenAt }, prefix, start) {
+function changeRow({ name, revision, kind, author, timestamp_ms: writtenAt }, prefix, start) {
   const key = prefix + atob(name)
   const label = formatKey(key.slice(parentFolder(prefix).length) || key)
   const versionUrl = against => routeUrl({ view: 'keys', key, revision, against })
-  const isPut = size !== null
+  const isPut = kind === 'put'
   return row([
     isPut ? link(formatNumber(revision), versionUrl('')) : formatNumber(revision),
     createElement('a.name', label, { href: keyUrl(key), title: formatKey(key) }),
-    isPut ? ['put ', createElement('span.muted', formatSize(size))] : createElement('span.has-error', formatKind(kind)),
+    isPut ? 'put' : createElement('span.has-error', formatKind(kind)),
     author || '–',
     formatDateTime(writtenAt),
     isPut && revision > (start?.revision ?? 0) ? link('Changes', versionUrl(revision - 1)) : '',

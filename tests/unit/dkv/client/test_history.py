@@ -6,6 +6,7 @@ from itertools import islice
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from dkv import Client, Compacted, Do, Invalid, Item, Rejected
 from dkv.client._history import backwards, replay
@@ -75,6 +76,8 @@ def test_all_readers_agree_with_the_states(
     assert events == sorted(events, key=lambda event: -event.mod_revision)
     for key in (b"c/1", b"c/2", b"c/3"):
         assert [event for event in events if event.key == key] == list(kv.history(key))
+    without_values = [replace(event, value=None) for event in events]
+    assert list(kv.history_prefix("c/", keys_only=True)) == without_values
     since, until = sorted(rng.choices(range(last + 2), k=2))
     assert list(kv.history_prefix("c/", since_revision=since, until_revision=until)) == [
         event for event in events if since < event.mod_revision <= until

@@ -136,7 +136,7 @@ def test_route_sends_no_values_and_names_a_bad_parameter() -> None:
     async def test(dashboard: Dashboard) -> None:
         await dashboard.kv.put("app/password", "hunter2")
         text = await (await dashboard.get("/api/changes?prefix=YXBwLw==")).text()
-        assert '"size": 7' in text
+        assert '"kind": "put"' in text
         assert "hunter2" not in text
         assert b64encode(b"hunter2").decode() not in text
         for query, cause in (
