@@ -103,11 +103,11 @@ export DKV_TRUST="$dir/cluster/certs/trust"
 export DKV_CERTIFICATE="$dir/cluster/certs/admin.cert"
 export DKV_KEY="$dir/cluster/certs/admin.key"
 export DKV_BUNDLE="$dir/cluster/certs/admin.dkvkey"
-export DKVCTL_BUNDLE="$DKV_BUNDLE" # For dkvctl, and for the examples in the READMEs.
 export DKV_WRITER_BUNDLE="$dir/app.dkvkey"
 # Without a saved context, dkvctl finds no endpoints to write into the bundle.
 XDG_CONFIG_HOME=$dir/nobody "${dkv}ctl" certs client app --dir "$dir/cluster/certs" \
   --bundle "$DKV_WRITER_BUNDLE" >>"$dir/log" 2>&1 || fail "cannot create bundle $DKV_WRITER_BUNDLE"
+export DKVCTL_BUNDLE="$DKV_BUNDLE" # For dkvctl, and for the examples in the READMEs.
 name=$1
 exec 3<&0 # Keep stdin: a background command would otherwise get /dev/null.
 "$@" <&3 3<&- &
