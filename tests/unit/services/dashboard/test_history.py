@@ -99,10 +99,12 @@ def test_times_select_changes_and_decide_on_the_notice(cluster: MemoryCluster) -
 def test_slow_search_returns_what_it_has(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def stall(*_: object, until_revision: int | None) -> AsyncIterator[Event]:
+    async def stall(
+        *_: object, until_revision: int | None, **_options: object
+    ) -> AsyncIterator[Event]:
         if until_revision is None:
             for revision in (9, 8):
-                yield Event("put", b"app/k", b"", revision)
+                yield Event("put", b"app/k", None, revision, version=1)
         await asyncio.Event().wait()
 
     async def test() -> None:
