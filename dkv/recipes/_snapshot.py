@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 from dkv._errors import DkvError
 from dkv._failures import find_exit
 from dkv._missing_attribute import MissingAttribute
+from dkv._schedule_record import parse_record
 from dkv.client import Event
 from dkv.recipes._base import to_text
 
@@ -240,6 +241,7 @@ class StateBuilder(Generic[T]):
         self._can_exit = can_exit
         self._is_strict = is_strict
         self._was_blocked = bool(state.blocking_keys)
+        self._invalid_settings = set(state.blocking_keys)
         # After a reset, the keys that have not been delivered again. They are deleted only at the
         # end, because a key that returns with an invalid value must keep its last valid one.
         self._vanished: set[str] = set()
@@ -254,7 +256,7 @@ class StateBuilder(Generic[T]):
                 self._delete(key)
             elif event.kind == "put":
                 self._vanished.discard(key)
-                self._put(key, event.value or b"", event.mod_revision)
+                self._put(key, event)
 
     def finish(self, revision: int) -> tuple[CacheState[T], CacheChange[T]]:
         """Return the new state, and how it differs from what the application has seen."""
@@ -262,8 +264,9 @@ class StateBuilder(Generic[T]):
             self._delete(key)
         values = self._values.commit()
         errors = self._errors.commit()
-        invalid_keys = errors.merged() if self._is_strict else {}
-        blocking_keys = tuple(sorted(key for key in invalid_keys if not values.get(key)))
+        blocking_keys = tuple(
+            sorted(key for key in self._invalid_settings if errors.get(key) and not values.get(key))
+        )
         state = CacheState(values, errors, revision, blocking_keys)
         changes = values.merged() if self._was_blocked else self._values.changes
         return state, CacheChange(
@@ -276,7 +279,8 @@ class StateBuilder(Generic[T]):
         self._values.set(key, None)
         self._errors.set(key, None)
 
-    def _put(self, key: str, encoded: bytes, revision: int) -> None:
+    def _put(self, key: str, event: Event) -> None:
+        encoded = event.value or b""
         if self._errors.has_value(key, encoded):
             return
         self._errors.set(key, None)
@@ -291,7 +295,19 @@ class StateBuilder(Generic[T]):
             _drop_tracebacks(raised)
             error = _as_exception(raised)
             self._errors.set(key, CacheEntry(encoded, error))
-            self.failures.append(DecodeFailure(key, revision, error, type(raised).__name__))
+            self.failures.append(
+                DecodeFailure(key, event.mod_revision, error, type(raised).__name__)
+            )
+            if self._is_strict and _may_be_setting(key, event):
+                self._invalid_settings.add(key)
+
+
+def _may_be_setting(name: str, event: Event) -> bool:
+    """Return False for the keys that other recipes, or Consul's folders, put beside settings."""
+    is_hidden = "/." in f"/{name}"
+    is_permit = event.lease and name.endswith(f"{event.lease:x}")
+    is_folder = event.key.endswith(b"/") and not event.value
+    return not (is_hidden or is_permit or is_folder or parse_record(event.value or b""))
 
 
 def _as_exception(error: BaseException) -> Exception:

@@ -1,5 +1,6 @@
 """A cache that starts beside an invalid value must not pass that key off as missing."""
 
+import json
 import traceback
 from typing import Any
 
@@ -119,3 +120,19 @@ async def test_message_names_only_the_first_keys(app: Application) -> None:
     with pytest.raises(DecodeFailed, match=r"'4\\n' \(ValueError\) and 3 more;") as raised:
         await app.start("Cache", "app/", decode=int)
     assert len(raised.value.errors) == 8
+
+
+@with_either_client
+async def test_keys_that_are_no_settings_do_not_prevent_a_start(app: Application) -> None:
+    lease = app.admin.lease_grant(600)
+    app.admin.put(f"app/lock/{lease:x}", "host", lease=lease)
+    app.admin.put("app/queue/.jobs/1", "job")
+    time = "2026-01-01T00:00:00Z"
+    app.admin.put("app/job", json.dumps({"schedule": "", "since": time, "next_due": time}))
+    app.admin.txn(then=[Do.put("app/", ""), Do.put("app/db/", ""), Do.put("app/db/port", "1")])
+    cache = app.create("Cache", "app/", decode=int)
+    await invoke(cache.start)
+    assert cache == {"db/port": 1}
+    app.admin.put("app/override", "x", lease=lease)
+    with pytest.raises(DecodeFailed, match="'override'"):
+        await invoke(app.create("Cache", "app/", decode=int).start)
