@@ -56,7 +56,7 @@ def print_plan(plan: ChangePlan, *, with_values: bool, err: bool = False) -> Non
             line = f"{line:{width + 2}}    {last_change}"
         click.echo(line, err=err)
         if with_values:
-            for line in _compare_values(_old_value(change), _new_value(change)):
+            for line in compare_values(change):
                 click.echo(f"    {line}", err=err)
 
 
@@ -81,10 +81,11 @@ def _describe_last_change(change: Difference) -> str:
     return f"{'last changed' if change.old else 'deleted'} {', '.join(facts)}" if facts else ""
 
 
-def _compare_values(old: bytes | None, new: bytes | None) -> Iterator[str]:
+def compare_values(change: Difference) -> Iterator[str]:
     """Yield the escaped lines of a unified diff, or one line that says why there is none."""
     from difflib import unified_diff
 
+    old, new = _old_value(change), _new_value(change)
     values = [value for value in (old, new) if value is not None]
     if reason := next(filter(None, map(_why_not_compared, values)), ""):
         yield f"({reason}: {' -> '.join(format_size(len(value)) for value in values)})"

@@ -712,7 +712,7 @@ class SyncMethods(ABC):
 
         Args:
             prefix: The prefix, such as "config/", or a `RawPrefix`.
-            revision: The revision to restore.
+            revision: The revision to restore. For a time, call `revision_at` first.
             author: Undo only this client's changes. A key that another has changed afterwards is
                 skipped, and what others wrote before is kept.
             single_key: Take `prefix` as the name of a single key.
@@ -759,7 +759,7 @@ class SyncMethods(ABC):
 
         Raises:
             ConditionFailed: A key changed concurrently or since `if_revision`. Nothing was written.
-            Invalid: As for `plan_apply`.
+            Invalid: As for `plan_apply`, or the changes do not fit into one request.
         """
         with before_write():
             plan = self.plan_apply(
@@ -795,7 +795,7 @@ class SyncMethods(ABC):
         Raises:
             ConditionFailed: The prefix has changed since `if_revision`.
             Invalid: `values` is empty, or one of its keys is outside the prefix, leased or a
-                schedule's record. Or there are more than 2,000 keys, or one request of changes.
+                schedule's record. Or there are more than 2,000 keys.
         """
         if if_revision is not OMITTED:
             calls.check_revision(if_revision, "if_revision")
@@ -819,6 +819,7 @@ class SyncMethods(ABC):
 
         Raises:
             ConditionFailed: A key has changed since the plan was made. Nothing was written.
+            Invalid: The plan is a deployment that does not fit into one request.
             Uncertain: The plan may have been applied, or if it is not atomic, a part of it. Make a
                 new plan to find out.
         """

@@ -178,7 +178,8 @@ def check_on_lost(on_lost: object) -> None:
 def check_revision(revision: int, name: str = "revision") -> None:
     """Require a positive integer, because a node would interpret 0 as the latest revision."""
     if not isinstance(revision, int):
-        raise TypeError(f"`{name}` must be an int, not {revision!r}")
+        advice = "; `revision_at` converts a time" if hasattr(revision, "tzinfo") else ""
+        raise TypeError(f"`{name}` must be an int, not {revision!r}{advice}")
     if revision < 1:
         raise Invalid(Code.BAD_REQUEST, f"`{name}` must be at least 1, not {revision}")
 

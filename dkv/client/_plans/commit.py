@@ -3,10 +3,12 @@
 from collections.abc import Sequence
 from contextlib import suppress
 
-from dkv._errors import Code, Compacted, ConditionFailed, Invalid, after_change
+from dkv._errors import Code, Compacted, ConditionFailed, Denied, Invalid, after_change
 from dkv._host.text import quote_key
-from dkv._limits import KIB, take_within_size
+from dkv._limits import KIB, MIB, take_within_size
+from dkv._protocol import ops
 from dkv._protocol.results import Item, TxnResult
+from dkv._protocol.txn import TxnBody
 from dkv.client import _txn as txn
 from dkv.client._history.bounds import read_bounds
 from dkv.client._plans.guards import build_transaction
@@ -26,6 +28,7 @@ def commit(plan: ChangePlan) -> Procedure[AppliedPlan]:
     """Do what `Client.apply_plan` describes."""
     if not plan.changes:
         return AppliedPlan(0, plan.store_revision, plan.store_revision, is_atomic=True)
+    check_size(plan)
     if not plan.is_atomic:
         return (yield from _commit_batches(plan))
     if plan._layout is None:
@@ -33,6 +36,17 @@ def commit(plan: ChangePlan) -> Procedure[AppliedPlan]:
     else:
         revision = yield from _write_guarded(plan.changes, plan._layout)
     return AppliedPlan(len(plan.changes), revision, revision - 1, is_atomic=True)
+
+
+def check_size(plan: ChangePlan) -> None:
+    """Raise `Invalid` for a deployment that does not fit into one request."""
+    if plan._layout and not plan.is_atomic:
+        size = sum(map(change_bytes, plan.changes))
+        raise Invalid(
+            Code.TOO_LARGE,
+            f"the changes under {quote_key(plan.prefix)} have {size / MIB:.1f} MiB, and with their "
+            "conditions do not fit into one request; deploy them in steps, by excluding some",
+        )
 
 
 def _commit_batches(plan: ChangePlan) -> Procedure[AppliedPlan]:
@@ -70,6 +84,10 @@ def _write_guarded(changes: Sequence[Difference], layout: Layout) -> Procedure[i
     for _ in range(_MAX_ATTEMPTS):
         try:
             return (yield from _write(changes, layout))
+        except Denied:
+            # That denial advises a grant for each key, so provoke one for the whole prefix.
+            yield from call(txn.execute(TxnBody(otherwise=(ops.DeleteRange(*layout.keys),))))
+            raise
         except (ConditionFailed, Invalid) as error:
             # A queue that has appeared in a checked range can make it too large to compare.
             if error.code not in (Code.CONDITION_FAILED, Code.TXN_TOO_LARGE):

@@ -35,7 +35,8 @@ class ChangePlan:
         changes: For each key to change, in order, its current item and the one to write.
         skipped: The keys that are left alone.
         store_revision: The revision with which the plan was compared.
-        is_atomic: Whether it will take one revision. Only a large revert takes several.
+        is_atomic: Whether it fits into one revision. If not, `apply_plan` takes several for a
+            revert, and refuses a deployment.
     """
 
     prefix: bytes

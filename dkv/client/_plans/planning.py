@@ -7,7 +7,7 @@ from operator import attrgetter
 from dkv._deploy_names import NameFilter
 from dkv._errors import Code, Compacted, ConditionFailed, Invalid
 from dkv._host.text import quote_key
-from dkv._limits import KIB, MAX_APPLY_KEYS, MAX_KEY_BYTES, MAX_SUB_REVISIONS, MIB, RequestLimits
+from dkv._limits import KIB, MAX_APPLY_KEYS, MAX_KEY_BYTES, MAX_SUB_REVISIONS, RequestLimits
 from dkv._protocol.ranges import KeyRange
 from dkv._protocol.results import Item
 from dkv._protocol.txn import pack_txn
@@ -50,14 +50,8 @@ def plan_apply(
         yield from _check_unchanged(layout, if_revision, creates_keys=bool(wanted))
     changes += yield from _plan_creations(wanted)
     changes.sort(key=attrgetter("key"))
-    if changes and not (yield from _fits(changes, layout)):
-        size = sum(map(change_bytes, changes))
-        raise Invalid(
-            Code.TOO_LARGE,
-            f"the changes under {quote_key(prefix)} have {size / MIB:.1f} MiB, and with their "
-            "conditions do not fit into one request; deploy them in steps, or folder by folder",
-        )
-    return ChangePlan(prefix, tuple(changes), tuple(skipped), layout.revision, True, layout)
+    is_atomic = not changes or (yield from _fits(changes, layout))
+    return ChangePlan(prefix, tuple(changes), tuple(skipped), layout.revision, is_atomic, layout)
 
 
 def _read_source(

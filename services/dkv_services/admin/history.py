@@ -5,7 +5,7 @@ from itertools import islice, takewhile
 from typing import NamedTuple
 
 from dkv.client import Client, Compacted, Event, HistoryStart
-from dkv.client._history.bounds import compacted_error
+from dkv.client._history.bounds import compacted_error, format_time
 from dkv_services.change_filter import ChangeFilter, to_datetime
 
 
@@ -70,6 +70,10 @@ def read_history(
     is_covered = since >= start.store_revision and (since or not error)
     if is_full or is_covered:
         return HistoryAnswer(events)
-    if not error and (since or wanted.since_revision is not None):
+    if error and start.timestamp_ms and wanted.since_ms is not None:
+        # The start's own time is what the notice has printed, so it is not too old.
+        is_too_old = wanted.since_ms < start.timestamp_ms
+        error = compacted_error(format_time(wanted.since_ms), start) if is_too_old else None
+    elif not error and (since or wanted.since_revision is not None):
         error = compacted_error(f"revision {since}", start)
     return HistoryAnswer(events, start, error)

@@ -1,11 +1,30 @@
 """Work out what reverting keys to an earlier revision would change."""
 
+import shlex
+from contextlib import suppress
+
 from dkv._deploy_names import NameFilter
-from dkv.client import ChangePlan, Client, Compacted, Difference
+from dkv.client import AppliedPlan, ChangePlan, Client, Compacted, Difference, RequestError
 from dkv.client._history.bounds import compacted_error
 from dkv.client._results import to_difference
 from dkv_services.formatting.text import escape, format_lease_id
 from dkv_services.tool_errors import NotFoundError, PreconditionError
+
+
+def build_undo_command(client: Client, plan: ChangePlan, applied: AppliedPlan) -> str:
+    """Return the command that undoes only this client's changes, or "" if its name is unknown."""
+    with suppress(RequestError):
+        for event in client.history(plan.changes[0].key):
+            if event.mod_revision == applied.store_revision:
+                prefix, author = (shlex.quote(escape(name)) for name in (plan.prefix, event.author))
+                return f"dkvctl revert --prefix {prefix} {applied.undo_revision} --author {author}"
+    return ""
+
+
+def find_authors(client: Client, plan: ChangePlan, revision: int) -> list[str]:
+    """Return the clients that have changed a plan's prefix after a revision."""
+    events = client.history_prefix(plan.prefix, since_revision=revision, keys_only=True)
+    return sorted({event.author for event in events if event.author})
 
 
 def count_hidden(plan: ChangePlan) -> int:

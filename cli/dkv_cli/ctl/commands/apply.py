@@ -10,6 +10,7 @@ import click
 from dkv._errors import before_write
 from dkv._host.text import quote_key
 from dkv.client import AppliedPlan, ChangePlan
+from dkv.client._plans.commit import check_size
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.ctl.plan_output import plan_to_json, print_plan, print_raw_plan
 from dkv_cli.exit_codes import CommandError, Exit
@@ -18,8 +19,13 @@ from dkv_cli.parameter_types import BYTES, FILE_OR_DIRECTORY, KEY, REVISION
 from dkv_cli.prompts import confirm
 from dkv_services.admin.import_export.apply_source import ApplySource
 from dkv_services.admin.import_export.json_entries import Base64Fields
+from dkv_services.admin.revert import build_undo_command
 from dkv_services.formatting.text import format_count
 
+_STDIN_MESSAGE = (
+    "cannot ask for confirmation, because standard input is the source; add --yes to write these "
+    "changes, or save the source in a file"
+)
 _NOTHING_CHANGED = "nothing was changed"
 _OUTCOME_UNKNOWN = (
     "either all the changes were written, or none; run the command with --check to see which"
@@ -123,6 +129,7 @@ def apply(
     )
     will_write = not (dry_run or check)
     applied = None
+    undo_command = ""
     state = _NOTHING_CHANGED
     try:
         with global_options.client() as client:
@@ -133,14 +140,21 @@ def apply(
                 for note in source.notes:
                     print_note(note)
                 _print_plan(global_options.output_format, plan, values, bool(question))
+            if not check:
+                check_size(plan)
+            if question and str(path) == "-":
+                raise CommandError(_STDIN_MESSAGE, Exit.USAGE)
             if question:
                 confirm(question, f"cancelled; {_NOTHING_CHANGED}")
             if plan and will_write:
                 state = _OUTCOME_UNKNOWN
                 applied = client.apply_plan(plan)
                 state = _summarize(plan, applied)
+                undo_command = build_undo_command(client, plan, applied)
         with _tolerate_closed_output():
             _print_outcome(global_options.output_format, plan, applied, values)
+            if undo_command and global_options.output_format == "table":
+                print_note(f"to keep what others write meanwhile, undo it with `{undo_command}`")
     except (KeyboardInterrupt, click.Abort):
         raise CommandError(f"interrupted; {state}", Exit.INTERRUPTED) from None
     except OSError as error:
@@ -182,7 +196,8 @@ def _print_plan(output_format: str, plan: ChangePlan, with_values: bool, will_as
     elif output_format == "raw":
         print_raw_plan(plan, with_values=with_values)
     # Whoever is asked must see the plan, even if standard output is JSON or goes to a file.
-    if will_ask and not (output_format == "table" and sys.stdout.isatty() == sys.stdin.isatty()):
+    is_visible = output_format == "table" and (sys.stdout.isatty() or not sys.stdin.isatty())
+    if will_ask and not is_visible:
         print_plan(plan, with_values=with_values, err=True)
 
 

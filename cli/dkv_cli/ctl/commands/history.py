@@ -1,18 +1,19 @@
 """`dkvctl history`, `diff` and `revert`: inspect and restore earlier values of keys."""
 
+import sys
 import time
-from collections.abc import Iterable
 from datetime import datetime
 from typing import Any
 
 import click
 
 from dkv._errors import before_write
-from dkv._host.clock import now_ms
 from dkv.client import ChangePlan, Client, Difference
 from dkv.client._history.bounds import describe_start
+from dkv_cli.ctl.diff_output import print_differences
 from dkv_cli.ctl.filter_options import build_filter, change_filter_options
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.ctl.plan_output import print_plan
 from dkv_cli.ctl.raw_prefix import as_name, raw_prefix_option, refuse_bare_name
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows, print_warning
@@ -20,11 +21,13 @@ from dkv_cli.parameter_types import BYTES, COUNT, IDENTIFIER, KEY
 from dkv_cli.prompts import confirm
 from dkv_cli.time_types import LOCAL_TIME, REVISION_OR_TIME
 from dkv_services.admin.history import read_history
-from dkv_services.admin.revert import count_hidden, plan_key_revert
+from dkv_services.admin.revert import count_hidden, find_authors, plan_key_revert
 from dkv_services.change_filter import ChangeFilter, event_kind
-from dkv_services.formatting.items import event_to_json, format_event_value, item_to_json
+from dkv_services.formatting.items import event_to_json, format_event_value
 from dkv_services.formatting.json_values import JsonObject
-from dkv_services.formatting.text import escape, format_count, format_lease_id, format_time_span
+from dkv_services.formatting.text import escape, format_count
+
+_MAX_CLOCK_LEAD_S = 60  # How far the cluster's clock may be ahead of this host's.
 
 
 # -- history -------------------------------------------------------------------------------------
@@ -63,6 +66,8 @@ def history(
         )
     if key and not events and wanted == ChangeFilter(key):
         message = f'key "{escape(key)}" not found in the current data or the retained history'
+        if key.endswith(b"/"):
+            message += " (for the keys in this folder, write --prefix before it)"
         raise CommandError(
             f"{message}; {describe_start(cut_at)}" if cut_at else message, Exit.NOT_FOUND
         )
@@ -115,7 +120,10 @@ def diff(
     """
     with global_options.client() as client:
         revisions = [_to_revision(client, prefix, point) for point in (first, second or 0)]
-        _print_differences(global_options.output_format, client.diff(prefix, *revisions))
+        differences = list(client.diff(prefix, *revisions))
+    if not differences:
+        _refuse_future(first)
+    print_differences(global_options.output_format, differences)
 
 
 def _to_revision(
@@ -126,44 +134,10 @@ def _to_revision(
     return client.revision_at(name, point, single_key=single_key)
 
 
-def _print_differences(output_format: str, differences: Iterable[Difference]) -> None:
-    if output_format in ("json", "jsonl"):
-        print_rows(output_format, map(_difference_to_json, differences), ())
-    else:
-        for difference in differences:
-            click.echo(_format_difference(difference))
-
-
-def _difference_to_json(difference: Difference) -> JsonObject:
-    old, new = difference
-    return {
-        "key": difference.key,
-        "old": old and item_to_json(old),
-        "new": new and item_to_json(new),
-        "author": difference.author,
-        "timestamp_ms": difference.timestamp_ms,
-    }
-
-
-def _format_difference(difference: Difference) -> str:
-    items = [item for item in difference if item]
-    revisions = " → ".join(str(item.mod_revision) for item in items)
-    values = " → ".join(
-        escape(item.value or b"")
-        + (f" (lease {format_lease_id(item.lease)})" if item.lease else "")
-        for item in items
-    )
-    if difference.old and difference.new:
-        sign = "~"
-    elif difference.old:
-        sign = "-"
-    else:
-        sign = "+"
-    last_change = [f"by {escape(difference.author)}"] if difference.author else []
-    if difference.timestamp_ms:
-        last_change += [f"{format_time_span((now_ms() - difference.timestamp_ms) / 1_000)} ago"]
-    cells = [f"{sign} {escape(difference.key)}", revisions, ", ".join(last_change), values]
-    return "  ".join(filter(None, cells))
+def _refuse_future(point: int | datetime) -> None:
+    """Explain an empty result. A slip in the time zone must not look like nothing had changed."""
+    if isinstance(point, datetime) and point.timestamp() > time.time() + _MAX_CLOCK_LEAD_S:
+        raise click.UsageError(f"{point.isoformat()} is in the future; check the time and its zone")
 
 
 # -- revert --------------------------------------------------------------------------------------
@@ -185,8 +159,8 @@ def _format_difference(difference: Difference) -> str:
 @click.option(
     "--yes",
     is_flag=True,
-    help="Do not ask for confirmation when reverting a prefix would delete keys that did not "
-    "exist at REVISION.",
+    help="Do not ask before reverting a prefix. Without a terminal, this is needed only if keys "
+    "would be deleted.",
 )
 @click.pass_obj
 def revert(
@@ -226,13 +200,19 @@ def revert(
             else:
                 plan = None
                 changes = tuple(filter(None, [plan_key_revert(client, key, revision)]))
+        if not changes and not (plan is not None and plan.skipped):
+            _refuse_future(point)
         if dry_run:
-            _print_differences(output_format, changes)
+            print_differences(output_format, changes)
             print_note(f"dry run: {format_count(len(changes), 'key')} would change")
         elif plan is not None:
             if prefix and not yes:
-                _confirm_deletions(plan, revision)
+                _confirm(plan, revision)
             _apply_revert(output_format, client, plan, revision, author)
+            if prefix and author and not changes:
+                authors = find_authors(client, plan, revision)
+                if authors and author not in authors:
+                    print_note(f"the changes are by {', '.join(map(escape, authors))}")
         else:
             _revert_key(output_format, client, key, revision, changes)
 
@@ -245,8 +225,8 @@ def _print_caveats(plan: ChangePlan) -> None:
             print_note(f"skipped {escape(skipped.key)}: changed since by {escape(skipped.author)}")
     if hidden_count := count_hidden(plan):
         print_note(
-            f"this includes {format_count(hidden_count, 'hidden key')}, such as those of queues, "
-            "whose finished jobs would run again"
+            f"this includes {format_count(hidden_count, 'hidden key')}. In a queue, newer jobs are "
+            "deleted, and finished ones run again; --author undoes only one client's changes"
         )
     if not plan.is_atomic:
         print_warning(
@@ -255,12 +235,19 @@ def _print_caveats(plan: ChangePlan) -> None:
         )
 
 
-def _confirm_deletions(plan: ChangePlan, revision: int) -> None:
-    if deletions := sum(change.new is None for change in plan.changes):
-        question = (
-            f"Delete {format_count(deletions, 'key')} that did not exist at revision {revision}?"
-        )
-        confirm(question, "cancelled; nothing was reverted")
+def _confirm(plan: ChangePlan, revision: int) -> None:
+    """Show a person the plan, and ask. A script needs --yes only if keys would be deleted."""
+    deletions = sum(change.new is None for change in plan.changes)
+    if plan and sys.stdin.isatty():
+        print_plan(plan, with_values=False, err=True)
+    elif not deletions:
+        return
+    question = (
+        f"Delete {format_count(deletions, 'key')} that did not exist at revision {revision}?"
+        if deletions
+        else f"Revert {format_count(len(plan.changes), 'key')}?"
+    )
+    confirm(question, "cancelled; nothing was reverted")
 
 
 def _apply_revert(

@@ -240,8 +240,9 @@ class ApplySource:
         if any(item.group == self._mapping.outside_reason for item in problems):
             prefix = shlex.quote(printable(os.fsdecode(self._mapping.prefix)))
             lines.append(
-                f"Remove the keys that are outside the prefix. Or give --replace-prefix OLD to put "
-                f"{prefix} in the place of OLD, or --replace-prefix '' to put it in front of them"
+                f"Export only {prefix}, or remove the keys that are outside it. Or give "
+                f"--replace-prefix OLD to put {prefix} in the place of OLD, or --replace-prefix '' "
+                "to put it in front of them"
             )
         else:
             lines.append("Correct the source, or leave a path alone with --exclude GLOB")

@@ -203,7 +203,7 @@ def test_hidden_and_excluded_paths_are_left_alone_on_both_sides(ctl: Ctl) -> Non
     names = (".git/config", "e/.gitkeep", ".env", "README.md", "docs/b")
     _write({f"src/{name}": PRIVATE_KEY for name in names})
     result = ctl.run(f"{APPLY} --yes --exclude '*.md' --exclude docs/")
-    assert result.stderr == "left alone 1 hidden name (.env) of the source\n"
+    assert result.stderr.splitlines()[:-1] == ["left alone 1 hidden name (.env) of the source"]
     assert ctl.keys() == AFTER | kept
 
 
@@ -219,7 +219,7 @@ def test_hidden_and_excluded_paths_are_left_alone_on_both_sides(ctl: Ctl) -> Non
 def test_unusable_file_is_refused_unless_excluded(ctl: Ctl, content: str, reason: str) -> None:
     _write({"src/d/bad": content})
     assert reason in _refusal(ctl, f"{APPLY} --yes")
-    assert not ctl.run(f"{APPLY} --yes --exclude d/bad").stderr
+    assert "bad" not in ctl.run(f"{APPLY} --yes --exclude d/bad").output
     assert ctl.keys() == AFTER
 
 
@@ -313,7 +313,7 @@ def test_json_entries_are_left_alone_with_a_note(ctl: Ctl) -> None:
     record = encode_record(Record("every 60s", due, due)).decode()
     leased = [("p/gone", "1", "7f"), ("p/up", "1", "7f")]
     _write_lines(("p/same", "v"), ("p/.h", None), ("p/x", 7), ("p/job", record), *leased)
-    assert ctl.run(f"{APPLY_JSON} --exclude x").stderr.splitlines() == [
+    assert ctl.run(f"{APPLY_JSON} --exclude x").stderr.splitlines()[:-1] == [
         "left alone 1 hidden name (p/.h) of the source",
         "left alone 2 leased keys (p/gone, p/up) of the source",
         "left alone 1 schedule record (p/job) of the source",
@@ -340,3 +340,22 @@ def test_reading_stops_at_a_limit(
     with open("file", "ab") as file:
         file.write(b"\n\xff is not text, so reading this line would be another error")
     assert re.search(message, _refusal(ctl, APPLY_JSON))
+
+
+def test_advised_undo_keeps_the_jobs_and_changes_of_others(ctl: Ctl) -> None:
+    command = ctl.run(f"{APPLY} --yes").stderr.split("`")[-2]
+    ctl.cluster.client(name="app").put("p/q/.jobs/1", "job")
+    ctl.run(command.removeprefix("dkvctl ") + " --yes")
+    assert ctl.keys() == BEFORE | {b"p/q/.jobs/1": b"job"}
+
+
+def test_changes_beyond_one_request_are_listed_and_count_as_drift(ctl: Ctl) -> None:
+    for name in "xyz":
+        (Path(APPLY.split()[1]) / name).write_bytes(b"v" * 800_000)
+    for option, code in (
+        ("--check", Exit.FAILED),
+        ("--dry-run", Exit.USAGE),
+        ("--yes", Exit.USAGE),
+    ):
+        assert "+ p/x" in ctl.lines(f"{APPLY} {option}", code)
+    assert ctl.keys() == BEFORE

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator
+from unittest.mock import patch
 
 import pytest
 
@@ -133,3 +134,37 @@ def test_time_without_a_zone_is_local_unless_that_is_ambiguous(
             assert "ambiguous" in ctl.run("diff c/ '2026-10-25 02:30'", Exit.USAGE).stderr
     finally:
         time.tzset()
+
+
+def test_slip_in_a_time_or_a_name_is_not_taken_for_no_changes(ctl: Ctl) -> None:
+    for line in ("diff c/", "revert c/a", "revert --prefix c/ --author bob"):
+        assert "in the future" in ctl.run(f"{line} 2999-01-01", Exit.USAGE).stderr
+    assert "are by alice, bob" in ctl.run("revert --prefix c/ 1d --author Bob").stderr
+    assert "--prefix" in ctl.run("history c/", Exit.NOT_FOUND).stderr
+
+
+def test_printed_start_of_the_history_can_be_given_back(ctl: Ctl) -> None:
+    start, too_old = at(ctl, 6), at(ctl, 6, -1)
+    ctl.kv.compact(6)
+    assert revisions(ctl, f"--prefix c/ --since {start}") == [7]
+    assert f"{too_old} is too" in ctl.run(f"history c/a --since {too_old}", Exit.FAILED).stderr
+
+
+def test_files_are_compared_by_line_and_private_keys_are_not_shown(ctl: Ctl) -> None:
+    first = ctl.kv.put("d/file", "a\nb\n").mod_revision
+    ctl.kv.put("d/file", "a\nc\n")
+    ctl.kv.put("d/key", "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIA\n")
+    lines = ctl.lines(f"diff d/ {first}")
+    assert lines[2:5] == ["     a", "    -b", "    +c"]
+    assert "private key, not shown" in lines[-1]
+
+
+def test_person_sees_the_keys_before_a_revert_overwrites_them(ctl: Ctl) -> None:
+    with (
+        patch("click.testing._NamedTextIOWrapper.isatty", return_value=True),
+        patch("click.confirm", return_value=False),
+    ):
+        assert (
+            "~ c/a    last changed by alice" in ctl.run("revert --prefix c/ 6", Exit.FAILED).stderr
+        )
+    assert ctl.kv.get("c/a").text == "secret-3"

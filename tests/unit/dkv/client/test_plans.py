@@ -83,7 +83,7 @@ def test_plan_names_the_last_author_and_needs_only_read_access(
         (b"c/m", "bob"),
         (b"c/new", ""),
     ]
-    with pytest.raises(Denied):
+    with pytest.raises(Denied, match="--write c/`"):
         reader.apply_plan(plan)
     assert bob.apply_plan(plan).count == 3
 
