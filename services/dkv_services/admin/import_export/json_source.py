@@ -161,7 +161,9 @@ class _Reader:
         self._is_empty = True
         self._has_text_keys = False
         self._has_dropped_flags = False
-        self._newest_event: JsonObject = {}
+        # The highest revision of any event, and that of each key since it last rose.
+        self._newest_revision = 0
+        self._revision_by_key: dict[str, int] = {}
         # etcdctl omits an empty value, so these wait until a value shows that it printed any.
         self._without_value: list[SourceItem] = []
         self._has_etcd_values = False
@@ -241,15 +243,14 @@ class _Reader:
         return items
 
     def _is_superseded(self, event: JsonObject) -> bool:
-        """Return whether an event is older than one before it, as in `dkvctl history`."""
+        """Return whether an event is older than an earlier one of its key, as in a history."""
         revision = event.get("mod_revision")
         if not isinstance(revision, int):
             return False
-        newest = self._newest_event
-        if newest and event["key"] == newest["key"] and revision < newest["mod_revision"]:
-            return True
-        self._newest_event = event
-        return False
+        if revision > self._newest_revision:  # An endless watch must not fill the memory.
+            self._newest_revision = revision
+            self._revision_by_key.clear()
+        return revision < self._revision_by_key.setdefault(str(event["key"]), revision)
 
     def _assume_dkv(self, name: str, fields: JsonObject) -> Origin:
         """Check an object whose origin is unknown for signs that its strings are Base64."""

@@ -110,3 +110,14 @@ def test_history_does_not_bring_back_an_older_value(ctl: Ctl) -> None:
     Path("file").write_bytes(ctl.run("history k -o json").stdout_bytes)
     assert "an older version" in ctl.run("import file", Exit.FAILED).stderr
     assert ctl.keys() == {b"k": b"new"}
+
+
+def test_history_of_a_prefix_does_not_bring_back_older_values(ctl: Ctl) -> None:
+    for value in ("old", "new"):
+        for key in (b"p/a", b"p/gone", b"p/\xff"):
+            ctl.kv.put(key, value)
+    ctl.kv.delete("p/gone")
+    before = ctl.keys()
+    Path("file").write_bytes(ctl.run("history --prefix p/ --values -o jsonl").stdout_bytes)
+    assert "an older version" in ctl.run("import file", Exit.FAILED).stderr
+    assert ctl.keys() == before
