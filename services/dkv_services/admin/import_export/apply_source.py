@@ -23,6 +23,7 @@ from dkv_services.admin.import_export.directory_walk import (
     DirectoryWalk,
     Listing,
     display_path,
+    path_to_key,
     skip_path,
 )
 from dkv_services.admin.import_export.json_entries import Base64Fields
@@ -58,7 +59,7 @@ class ApplySource:
         prefix: The prefix to deploy to.
         replaced: What `prefix` replaces at the start of the source's keys. By default, it is put
             in front of a directory's paths, and the keys of JSON must have it already.
-        exclude: Patterns of the names to leave alone.
+        exclude: Patterns of the names to leave alone. They may start with a directory's own path.
         allow_private_keys: Accept values that hold a private key.
         base64_fields: Which strings of a JSON file are Base64, if the file is not to decide that.
 
@@ -83,6 +84,8 @@ class ApplySource:
             replaced = b"" if self._is_directory else prefix
         self._mapping = KeyMapping(prefix, replaced)
         self._exclude = list(exclude)
+        if self._is_directory:
+            self._exclude += _relative_to(path, self._exclude)
         self._names = NameFilter(prefix, self._exclude)
         self._allow_private_keys = allow_private_keys
         self._base64_fields = base64_fields
@@ -247,6 +250,13 @@ class ApplySource:
         else:
             lines.append("Correct the source, or leave a path alone with --exclude GLOB")
         return "\n".join(lines)
+
+
+def _relative_to(directory: Path, patterns: list[bytes]) -> list[bytes]:
+    """Translate the patterns that lead into a directory, as a shell completes them."""
+    root = os.path.join(os.path.abspath(directory), "")
+    paths = (os.path.abspath(os.fsdecode(pattern)) for pattern in patterns)
+    return [b"/" + path_to_key(path[len(root) :]) for path in paths if path.startswith(root)]
 
 
 def _display(key: bytes) -> str:

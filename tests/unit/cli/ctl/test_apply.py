@@ -207,6 +207,14 @@ def test_hidden_and_excluded_paths_are_left_alone_on_both_sides(ctl: Ctl) -> Non
     assert ctl.keys() == AFTER | kept
 
 
+@pytest.mark.parametrize("pattern", ["src/own", "./src/own/", "'src/own/*'", "{cwd}/src/own"])
+def test_exclusion_may_start_with_the_path_of_the_source(ctl: Ctl, pattern: str) -> None:
+    ctl.kv.put("p/own/kept", "v")
+    _write({"src/own/password": "v"})
+    ctl.run(f"{APPLY} --yes --exclude {pattern.format(cwd=Path.cwd())}")
+    assert ctl.keys() == AFTER | {b"p/own/kept": b"v"}
+
+
 @pytest.mark.parametrize(
     ("content", "reason"),
     [
