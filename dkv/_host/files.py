@@ -174,15 +174,20 @@ def open_below(root: str, path: str) -> int:
     """
     if not _HAS_DIRECTORY_FDS:
         return open_untrusted(path)
-    names = Path(path).relative_to(root).parts
-    fd = open_untrusted(root)
-    for name in names:
-        parent_fd = fd
-        try:
-            fd = open_untrusted(name, parent_fd)
-        finally:
-            os.close(parent_fd)
-    return fd
+    *directories, last_name = root, *Path(path).relative_to(root).parts
+    # With Linux's O_PATH, passing through a directory needs no permission to list it.
+    flags = sum(getattr(os, name, 0) for name in ("O_PATH", "O_DIRECTORY", "O_NOFOLLOW"))
+    fd: int | None = None
+    try:
+        for name in directories:
+            parent_fd = fd
+            fd = os.open(name, flags, dir_fd=parent_fd)
+            if parent_fd is not None:
+                os.close(parent_fd)
+        return open_untrusted(last_name, fd)
+    finally:
+        if fd is not None:
+            os.close(fd)
 
 
 def can_chmod(path: Path, owner: int) -> bool:

@@ -99,6 +99,24 @@ def test_linked_directory_is_read_under_the_same_rules(tmp_path: Path) -> None:
     assert "hidden" in results["qa/all/e"]
 
 
+@linux_only("opens a directory without reading it")
+def test_link_leads_through_a_directory_that_cannot_be_listed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _create_files(tmp_path, "releases/v1/a")
+    (tmp_path / "current").symlink_to("releases/v1")
+    real_open = os.open
+
+    def open_search_only(path: str, flags: int, **options: Any) -> int:
+        # A mode of 0o111 would not restrict root.
+        if path == "releases" and not flags & os.O_PATH:
+            raise PermissionError
+        return real_open(path, flags, **options)
+
+    monkeypatch.setattr(os, "open", open_search_only)
+    assert _walk(tmp_path)[b"current/a"] == b"v"
+
+
 @pytest.mark.posix("needs symbolic links")
 def test_loops_of_linked_directories_are_skipped(tmp_path: Path) -> None:
     _create_files(tmp_path, "a/x", "b/c/y")
