@@ -8,7 +8,7 @@ leased. Every other range must have as many keys as before, and no newer one.
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from dkv._limits import MAX_APPLY_KEYS, MAX_TXN_PARTS
+from dkv._limits import MAX_TXN_KEYS, MAX_TXN_PARTS
 from dkv._protocol import ops
 from dkv._protocol.ranges import KeyRange
 from dkv._protocol.txn import TxnBody, TxnCompare
@@ -46,7 +46,7 @@ def _conditions(layout: Layout) -> tuple[list[TxnCompare], list[KeyRange]]:
     """Return the comparisons of the managed keys, and the gaps that may hold leased keys."""
     # A transaction may visit only so many keys in ranges. If the leased ones may need that room,
     # compare the managed keys' revisions one by one, which takes more bytes but no visits.
-    needs_room = layout.once_leased and len(layout.managed) > MAX_APPLY_KEYS // 2
+    needs_room = 2 * len(layout.managed) + len(layout.once_leased) > MAX_TXN_KEYS
     compares = []
     gaps = []
     for keys, managed in _split(layout):

@@ -271,6 +271,12 @@ def test_largest_deployment_fits_beside_locks_and_queues(kv: Client) -> None:
         kv.apply("c/", {"c/a": "1"})
 
 
+def test_leased_keys_may_outnumber_the_managed_ones(kv: Client) -> None:
+    store(kv, numbered("c/s/", 200))
+    store(kv, numbered("c/instances/", 3_800), kv.lease_grant(600))
+    assert kv.apply("c/", numbered("c/s/", 200) | {"c/s/00000": "2"}).count == 1
+
+
 def test_lost_response_does_not_apply_twice_or_look_like_a_conflict(
     cluster: MemoryCluster, kv: Client
 ) -> None:
