@@ -19,6 +19,8 @@ from dkv.client._results import Difference
 
 # Each failed attempt teaches the next one about at least one more place with others' keys.
 _MAX_ATTEMPTS = 20
+# After this many, expect leased keys everywhere, which takes a larger transaction.
+_NARROW_ATTEMPTS = 3
 # The batches of a plan that does not fit into one transaction.
 _BATCH_KEYS = 1_024
 _BATCH_BYTES = 256 * KIB
@@ -81,8 +83,11 @@ def _write_unguarded(prefix: bytes, changes: Sequence[Difference]) -> Procedure[
 
 def _write_guarded(changes: Sequence[Difference], layout: Layout) -> Procedure[int]:
     """Write the changes. Try again if only keys that are left alone have appeared in new places."""
-    for _ in range(_MAX_ATTEMPTS):
+    for attempt in range(_MAX_ATTEMPTS):
         try:
+            if attempt >= _NARROW_ATTEMPTS:
+                with suppress(Invalid):  # It may be too large.
+                    return (yield from _write(changes, layout.with_leases_everywhere()))
             return (yield from _write(changes, layout))
         except Denied:
             # That denial advises a grant for each key, so provoke one for the whole prefix.

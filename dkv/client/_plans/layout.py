@@ -6,6 +6,7 @@ they are.
 """
 
 from collections.abc import Callable
+from copy import copy
 
 from dkv._deploy_names import NameFilter
 from dkv._errors import Code, Invalid
@@ -53,6 +54,13 @@ class Layout:
         layout = Layout(self.keys.start, self._names, reads_values=self._reads_values)
         layout.once_leased = self.once_leased.copy()
         layout.ignored = self.ignored.copy()
+        return layout
+
+    def with_leases_everywhere(self) -> "Layout":
+        """Return a copy that allows for leased keys between any two keys."""
+        occupied = [*map(KeyRange.only, {*self.managed, *self.records}), *self.ignored]
+        layout = copy(self)
+        layout.once_leased = self.once_leased | {self.keys.start, *(keys.end for keys in occupied)}
         return layout
 
     def scan(

@@ -174,7 +174,11 @@ def _managed(kv: Client) -> dict[bytes, tuple[int, bytes | None]]:
 
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(2))
-def test_plan_fails_exactly_if_a_managed_key_has_changed(kv: Client, seed: int) -> None:
+@pytest.mark.parametrize("narrow_attempts", [0, 3])
+def test_plan_fails_exactly_if_a_managed_key_has_changed(
+    kv: Client, seed: int, narrow_attempts: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(commit, "_NARROW_ATTEMPTS", narrow_attempts)
     rng = Random(seed)
     lease = kv.lease_grant(600)
     outcomes = set()
@@ -275,6 +279,23 @@ def test_leased_keys_may_outnumber_the_managed_ones(kv: Client) -> None:
     store(kv, numbered("c/s/", 200))
     store(kv, numbered("c/instances/", 3_800), kv.lease_grant(600))
     assert kv.apply("c/", numbered("c/s/", 200) | {"c/s/00000": "2"}).count == 1
+
+
+def test_locks_in_ever_new_places_do_not_make_it_fail(
+    cluster: MemoryCluster, kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write = commit._write
+    rival = cluster.client()
+    settings = {f"c/{tenant:02}/settings": "1" for tenant in range(30)}
+    locks = (f"c/{tenant:02}/lock/1" for tenant in range(30))
+
+    def write_during_new_lock(*arguments):
+        rival.put(next(locks), "", ttl=600)
+        return write(*arguments)
+
+    store(kv, settings)
+    monkeypatch.setattr(commit, "_write", write_during_new_lock)
+    assert kv.apply("c/", settings | {"c/00/settings": "2"}).count == 1
 
 
 def test_lost_response_does_not_apply_twice_or_look_like_a_conflict(
