@@ -14,15 +14,13 @@ from dkv._protocol.ranges import KeyRange
 from dkv._protocol.results import Item
 from dkv.client._engine import calls
 from dkv.client._engine.page_options import PageOptions
-from dkv.client._history.bounds import HistoryBounds, read_bounds
+from dkv.client._history.bounds import MAX_TRIES, HistoryBounds, read_bounds
 from dkv.client._history.replay import Replay
 from dkv.client._procedure import Procedure, call
 from dkv.client._results import Event, to_event
 
 _FIRST_WINDOW_REVISIONS = 1_024
 _WINDOW_GROWTH = 16
-# A busy cluster compacts all the time, so the oldest window may lose the race with it.
-_MAX_TRIES = 5
 
 
 class BackwardHistory:
@@ -50,7 +48,7 @@ class BackwardHistory:
             except Compacted:
                 self._bounds = None
                 failures += 1
-                if failures == _MAX_TRIES:
+                if failures == MAX_TRIES:
                     raise
         return events[::-1]
 

@@ -14,6 +14,8 @@ from dkv.client._procedure import Procedure, call, call_all
 from dkv.client._results import HistoryStart
 
 EMPTY_REVISION = 1  # The revision of a new cluster, which has no keys.
+# A busy cluster compacts all the time, so a read of the oldest changes may lose the race with it.
+MAX_TRIES = 5
 BACKUP_ADVICE = "for older changes, see `dkvctl backup log`"
 
 

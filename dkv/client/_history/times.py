@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 from dkv._errors import Code, Compacted, Invalid
 from dkv._protocol.ranges import KeyRange
 from dkv.client._history.bounds import (
+    MAX_TRIES,
     HistoryBounds,
     compacted_error,
     describe_start,
@@ -24,7 +25,17 @@ def find_revision(keys: KeyRange, time: datetime, consistency: str) -> Procedure
         Compacted: The history begins after that time, or nothing shows that it does not.
     """
     timestamp_ms = _to_unix_ms(time)
-    bounds = yield from read_bounds(keys, consistency)
+    for _ in range(MAX_TRIES - 1):
+        bounds = yield from read_bounds(keys, consistency)
+        try:
+            return (yield from _bisect(keys, timestamp_ms, bounds))
+        except Compacted as error:
+            if error.oldest_revision <= bounds.oldest:
+                raise
+    return (yield from _bisect(keys, timestamp_ms, (yield from read_bounds(keys, consistency))))
+
+
+def _bisect(keys: KeyRange, timestamp_ms: int, bounds: HistoryBounds) -> Procedure[int]:
     start = bounds.start
     if start.timestamp_ms > timestamp_ms:
         raise compacted_error(format_time(timestamp_ms), start)

@@ -106,6 +106,21 @@ def test_history_outlasts_a_compaction_that_overtakes_it(
     assert [event.key for event in events] == [b"c/quiet"]
 
 
+def test_search_for_a_time_outlasts_a_compaction_of_older_changes(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    poll = replay.Replay._poll
+
+    def compact_and_poll(self: replay.Replay):
+        kv.compact(4)
+        return poll(self)
+
+    for _ in range(4):
+        last = kv.put("c/a", "").mod_revision
+    monkeypatch.setattr(replay.Replay, "_poll", compact_and_poll)
+    assert kv.revision_at("c/", time_of(kv, "c/a")) == last
+
+
 def test_time_before_the_history_is_an_error_also_for_a_limited_client(
     cluster: MemoryCluster, kv: Client
 ) -> None:
