@@ -16,6 +16,8 @@ _ITEM_FIELD_COUNT = len(Item.__struct_fields__)
 
 def diff(prefix: bytes, first: int, second: int, consistency: str) -> Procedure[list[Difference]]:
     """Do what `Client.diff` describes."""
+    if second:
+        calls.check_revision(second, "second")
     keys = KeyRange.under(prefix)
     bounds = yield from read_bounds(keys, consistency)
     bounds.check(first)

@@ -94,6 +94,11 @@ def test_difference_names_who_deleted_the_key(cluster: MemoryCluster, kv: Client
         list(kv.diff("c/", first, first + 2))
 
 
+def test_negative_revision_is_not_called_compacted(kv: Client) -> None:
+    with pytest.raises(Invalid, match="`second` must be at least 1"):
+        list(kv.diff("c/", 1, -1))
+
+
 def test_history_outlasts_a_compaction_that_overtakes_it(
     cluster: MemoryCluster, kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
