@@ -8,10 +8,11 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dkv import Client, Compacted, Do, Invalid, Item, Rejected
+from dkv import Client, Compacted, ConditionFailed, Do, Invalid, Item, Rejected
 from dkv.client._history import backwards, replay
 from dkv.testing import MemoryCluster
 from dkv_actors.core.kv.reads import history as history_read
+from dkv_actors.core.kv.revision_gaps import Gap, RevisionGaps
 from tests.support.seeds import seeds
 
 EPOCH = datetime.fromtimestamp(0, UTC)
@@ -92,6 +93,22 @@ def test_difference_names_who_deleted_the_key(cluster: MemoryCluster, kv: Client
     assert difference.old == kv.get("c/a", revision=first)
     with pytest.raises(Rejected, match="does not exist yet"):
         list(kv.diff("c/", first, first + 2))
+
+
+def test_readers_cross_the_gap_of_a_restore_but_refuse_a_lost_revision(
+    cluster: MemoryCluster, kv: Client
+) -> None:
+    restored = kv.put("c/a", "1").mod_revision
+    cluster._node.state.set_final_gaps(RevisionGaps((Gap(restored + 1, 10**9),)))
+    cluster.advance(60)
+    last = kv.put("c/a", "2").mod_revision
+    assert [event.mod_revision for event in kv.history_prefix("c/")] == [last, restored]
+    assert kv.revision_at("c/", time_of(kv, "c/a", seconds=-1)) == last - 1
+    assert [(old.text, new.text) for old, new in kv.diff("c/", restored)] == [("1", "2")]
+    with pytest.raises(Compacted, match="revision 3 was lost"):
+        list(kv.diff("c/", restored + 1))
+    with pytest.raises(ConditionFailed, match="revision 3 was lost"):
+        kv.apply("c/", {"c/a": "3"}, if_revision=restored + 1)
 
 
 def test_negative_revision_is_not_called_compacted(kv: Client) -> None:
