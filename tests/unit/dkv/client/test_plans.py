@@ -382,6 +382,16 @@ def test_small_revert_of_a_large_prefix_is_atomic(kv: Client) -> None:
     assert (result.count, result.store_revision, result.is_atomic) == (300, bad + 1, True)
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize(("count", "is_atomic"), [(4_096, True), (4_097, False)])
+def test_revert_is_atomic_up_to_the_size_of_a_revision(
+    kv: Client, count: int, is_atomic: bool
+) -> None:
+    store(kv, numbered("c/", count))
+    result = kv.apply_plan(kv.plan_revert("c/", 1))
+    assert (result.count, result.is_atomic, contents(kv)) == (count, is_atomic, {})
+
+
 def test_large_revert_says_that_it_is_not_atomic(
     kv: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
