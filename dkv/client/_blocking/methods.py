@@ -542,7 +542,8 @@ class SyncMethods(ABC):
         """Iterate over the changes under a prefix that have not been compacted.
 
         As in `history`, the oldest are the values that the keys had where the history begins.
-        `history_start` tells whether there were earlier ones.
+        `history_start` tells whether there were earlier ones. Like a watch, this needs a node that
+        is in contact with a leader.
 
         Args:
             prefix: The prefix.

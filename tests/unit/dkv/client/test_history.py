@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from dkv import Client, Compacted, ConditionFailed, Do, Invalid, Item, Rejected
+from dkv._protocol.ranges import KeyRange
 from dkv.client._history import backwards, replay
 from dkv.testing import MemoryCluster
 from dkv_actors.core.kv.reads import history as history_read
@@ -180,3 +181,16 @@ def test_time_needs_a_zone(kv: Client) -> None:
         kv.revision_at("c/", datetime(2026, 1, 1))
     with pytest.raises(TypeError, match="datetime"):
         kv.revision_at("c/", 1_700_000_000)
+
+
+def test_replay_waits_for_a_node_that_lags() -> None:
+    def response(events: list[tuple], complete_revision: int) -> list[tuple]:
+        return [(events, b"cursor", complete_revision, True, 0, b"", False)]
+
+    procedure = replay.Replay(KeyRange.under(b"c/"), 5, 7).read()
+    next(procedure)
+    (poll,) = procedure.send(response([], 5))
+    assert poll.wait_us > 0
+    with pytest.raises(StopIteration) as stop:
+        procedure.send(response([(b"c/a", b"v", 7, 7, 1)], 7))
+    assert [event.key for event in stop.value.value] == [b"c/a"]
