@@ -28,6 +28,8 @@ _KEY_MARKERS = (
     "IBADANBgkqhkiG9w0BAQEFAAS",  # PKCS #8, RSA
     "AGE-SECRET-KEY-1",  # An age identity, which decrypts backups.
 )
+# Wherever a text is cut into pieces of this length, one lies within any marker of twice the length.
+_PIECE_CHARS = 5
 _THROUGH_LAST_END_LINE = r"(?s).*-----END[A-Z ]+-----"
 _ENCODED_DATA = r"[A-Za-z0-9+/=%]{16,}"
 _PASSWORD_HASH = r"\$argon2[a-z]+\$[A-Za-z0-9+/=,$]+"
@@ -40,6 +42,9 @@ _PASSWORD_IN_ADDRESS = r"(\w:)(?!/)\S{1,256}(?=@[\w.-]{1,253}:\d)"
 def contains_secret_key(text: str) -> bool:
     """Return whether the text contains a secret key: verbatim, in base64 or in hex."""
     normalized = _normalize(text)
+    # An import asks this for every file, and one pass rules out most of them.
+    if _marker_pieces().isdisjoint(re.findall(f"(?s).{{{_PIECE_CHARS}}}", normalized)):
+        return False
     return any(marker in normalized for marker in _encoded_markers())
 
 
@@ -71,6 +76,13 @@ def _encoded_markers() -> tuple[str, ...]:
     encoded_twice = [form for marker in encoded_once for form in _base64_forms(marker)]
     in_hex = [marker.encode().hex() for marker in _KEY_MARKERS]
     return tuple(map(_normalize, (*_KEY_MARKERS, *encoded_once, *encoded_twice, *in_hex)))
+
+
+@cache
+def _marker_pieces() -> frozenset[str]:
+    markers = _encoded_markers()
+    starts = range(_PIECE_CHARS)
+    return frozenset(marker[start : start + _PIECE_CHARS] for marker in markers for start in starts)
 
 
 def _base64_forms(marker: str) -> list[str]:

@@ -12,6 +12,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from dkv import _redaction
 from dkv._ids import Address
 from dkv._packing import pack
 from dkv._redaction import redact
@@ -285,3 +286,9 @@ def test_crash_dump_has_no_key_and_no_password_hash(secrets: list[Secret]) -> No
 )
 def test_ordinary_messages_are_not_redacted(message: str) -> None:
     assert redact(message) == message
+
+
+def test_every_marker_is_found_at_every_position() -> None:
+    for marker in _redaction._encoded_markers():
+        for offset in range(2 * _redaction._PIECE_CHARS):
+            assert _redaction.contains_secret_key("?" * offset + marker), (marker, offset)
