@@ -57,7 +57,11 @@ class Release:
 
     def python(self, *arguments: object) -> str:
         command = [sys.executable, "-c", *map(str, arguments)]
-        return subprocess.check_output(command, env=self._environment, text=True)
+        result = subprocess.run(
+            command, env=self._environment, capture_output=True, text=True, check=False
+        )
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def ctl(self, line: str) -> float:
         """Run dkvctl, and return the seconds from its start to its exit."""
@@ -119,8 +123,13 @@ def _measure_history(new: Release, rounds: int) -> None:
 
 def _measure_large(new: Release, old: Release, directory: Path, keys: int, rounds: int) -> None:
     _write_files(directory, keys)
-    line = f"import {directory} --prefix large/"
-    _compare(f"import of {keys:,} files; previous", rounds, lambda: (new.ctl(line), old.ctl(line)))
+
+    def import_files(release: Release) -> float:
+        release.kv.delete_prefix("large/")
+        return release.ctl(f"import {directory} --prefix large/")
+
+    name = f"import of {keys:,} files; previous"
+    _compare(name, rounds, lambda: (import_files(new), import_files(old)))
 
     def diff(release: Release) -> float:
         revision = release.put_all(["large/0000/000001"], str(time.time()))
@@ -133,7 +142,7 @@ def _measure_large(new: Release, old: Release, directory: Path, keys: int, round
         names = [item.key.decode() for item in release.kv.list("large/", keys_only=True)]
         before = release.put_all(["mark"])
         release.put_all(names, "changed")
-        return release.ctl(f"revert --prefix large/ {before} -o json")
+        return release.ctl(f"revert --prefix large/ {before}")
 
     _compare(f"revert of all {keys:,} keys; previous", rounds, lambda: (revert(new), revert(old)))
 
