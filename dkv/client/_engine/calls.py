@@ -175,7 +175,7 @@ def check_on_lost(on_lost: object) -> None:
         check_callback("on_lost", on_lost)
 
 
-def check_revision(revision: int, name: str = "revision") -> None:
+def check_revision(revision: object, name: str = "revision") -> None:
     """Require a positive integer, because a node would interpret 0 as the latest revision."""
     if not isinstance(revision, int):
         advice = "; `revision_at` converts a time" if hasattr(revision, "tzinfo") else ""
