@@ -28,7 +28,7 @@ _VERSIONS_PER_PAGE = 20
 _MAX_INLINE_VALUE_BYTES = 64
 
 
-class Position(NamedTuple):
+class ChangePosition(NamedTuple):
     """A change in a folder's history. It needs the key, as one revision can fill many pages."""
 
     revision: int
@@ -50,7 +50,7 @@ async def read_key_history(kv: AsyncClient, key: bytes, token: bytes) -> JsonObj
 
 
 async def read_folder_history(
-    kv: AsyncClient, wanted: ChangeFilter, after: Position | None
+    kv: AsyncClient, wanted: ChangeFilter, after: ChangePosition | None
 ) -> JsonObject:
     """Return one page of the changes under a prefix, newest first and without values.
 
@@ -76,7 +76,7 @@ async def read_folder_history(
                 # A change before `since_ms` does not end the search: leaders' clocks may differ.
                 is_match = wanted.matches(event)
                 is_full = is_match and len(changes) >= MAX_CHANGES_PER_PAGE
-                reached = Position(event.mod_revision, event.key)
+                reached = ChangePosition(event.mod_revision, event.key)
                 if (is_full or searched_count >= MAX_SEARCHED_CHANGES) and reached != position:
                     break
                 if is_match:
@@ -105,7 +105,7 @@ async def read_folder_history(
 
 
 async def _read_changes(
-    kv: AsyncClient, prefix: bytes, after: Position | None
+    kv: AsyncClient, prefix: bytes, after: ChangePosition | None
 ) -> AsyncIterator[Event]:
     """Yield the changes that follow a position: newest first, and by key within a revision."""
     group: list[Event] = []

@@ -36,7 +36,7 @@ from dkv_actors.core.kv.revision_gaps import gaps_from_pairs
 from dkv_services.change_filter import ChangeFilter
 from dkv_services.dashboard.auth import Auth, HttpError
 from dkv_services.dashboard.feed import Feed
-from dkv_services.dashboard.history import Position, read_folder_history, read_key_history
+from dkv_services.dashboard.history import ChangePosition, read_folder_history, read_key_history
 from dkv_services.dashboard.listener import Handler, mark_authenticated
 from dkv_services.dashboard.model import ClusterModel
 from dkv_services.dashboard.recent_log import EntryFilter
@@ -311,7 +311,7 @@ class Routes:
         after = None
         if "revision" in query:
             key = wanted.prefix + _decode_base64(query.get("name"))
-            after = Position(_parse_int(request, "revision"), key)
+            after = ChangePosition(_parse_int(request, "revision"), key)
         return await read_folder_history(self._kv, wanted, after)
 
     # Writes. Each is conditional on the key's `expected` revision, where 0 means "does not exist".

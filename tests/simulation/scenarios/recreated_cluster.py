@@ -65,7 +65,7 @@ def collect_follow_ups(world: World) -> dict[str, RawOp]:
         "space": ("space", {}),
     }
     for kind, (name, fields) in paginated_reads.items():
-        token = world.call("n1", name, **fields).result[-1]
+        token = world.call("n1", name, **fields).result[2 if name == "list" else 1]
         assert token, f"{kind} has only one page"
         follow_ups[kind] = operation(name, **fields, token=token)
     _versions, after, metadata = world.call("n1", "snapshot").result

@@ -20,8 +20,8 @@ from dkv.client import ChangePlan, Client
 from dkv_services.admin.import_export import checkouts
 from dkv_services.admin.import_export.directory_source import FileReader
 from dkv_services.admin.import_export.directory_walk import (
+    DirectoryListing,
     DirectoryWalk,
-    Listing,
     display_path,
     path_to_key,
     skip_path,
@@ -150,7 +150,7 @@ class ApplySource:
         # `_add_value` looks for private keys, in every kind of source.
         reader = FileReader(walk, self._mapping, limits, allow_private_keys=True)
         for listing in walk:
-            if not isinstance(listing, Listing):
+            if not isinstance(listing, DirectoryListing):
                 yield listing
             elif checkouts.is_missing_submodule(listing):
                 yield skip_path(listing.relative_path, _SUBMODULE_REASON)

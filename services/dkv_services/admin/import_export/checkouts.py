@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dkv._host.files import open_untrusted
 from dkv._limits import MIB
-from dkv_services.admin.import_export.directory_walk import Listing
+from dkv_services.admin.import_export.directory_walk import DirectoryListing
 
 _LFS_POINTER = re.compile(rb"version https://git-lfs\.github\.com/spec/v1\r?\n")
 _SUBMODULE_PATH = re.compile(rb'^[ \t]*path[ \t]*=[ \t]*"?([^"\r\n]+)', re.MULTILINE)
@@ -23,7 +23,7 @@ def is_lfs_pointer(content: bytes) -> bool:
     return bool(_LFS_POINTER.match(content))
 
 
-def is_missing_submodule(listing: Listing) -> bool:
+def is_missing_submodule(listing: DirectoryListing) -> bool:
     """Return whether a directory is empty because its submodule has not been checked out."""
     if listing.files or listing.subdirectories or listing.excluded or {*listing.hidden} - {".git"}:
         return False

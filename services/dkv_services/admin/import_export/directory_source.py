@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 from dkv._host.files import open_below, open_untrusted
 from dkv_services.admin.import_export.directory_walk import (
+    DirectoryListing,
     DirectoryWalk,
-    Listing,
     display_path,
     path_to_key,
     skip_path,
@@ -53,7 +53,7 @@ class FileReader:
         self._limits = limits
         self._allow_private_keys = allow_private_keys
 
-    def read(self, listing: Listing) -> Iterator[KeyValue | SkippedItem]:
+    def read(self, listing: DirectoryListing) -> Iterator[KeyValue | SkippedItem]:
         """Lazily yield one item for each of a listing's files."""
         try:
             directory_fd = open_below(self._walk.root, listing.real_path)
@@ -67,7 +67,7 @@ class FileReader:
                 os.close(directory_fd)
 
     def _read_file(
-        self, listing: Listing, name: str, directory_fd: int | None
+        self, listing: DirectoryListing, name: str, directory_fd: int | None
     ) -> KeyValue | SkippedItem:
         path = listing.relative_path + name
         try:
@@ -86,7 +86,9 @@ class FileReader:
             return skip_path(path, PRIVATE_KEY_REASON)
         return self._mapping.place(display_path(path), path_to_key(path), value, self._limits)
 
-    def _open(self, listing: Listing, name: str, directory_fd: int | None) -> int | SkippedItem:
+    def _open(
+        self, listing: DirectoryListing, name: str, directory_fd: int | None
+    ) -> int | SkippedItem:
         if directory_fd is not None:
             try:
                 return open_untrusted(name, directory_fd)

@@ -34,7 +34,7 @@ class WalkEntry(NamedTuple):
     parents: tuple[str, ...]
 
 
-class Listing(NamedTuple):
+class DirectoryListing(NamedTuple):
     """The sorted names in one directory. A link counts as what it points to.
 
     Attributes:
@@ -92,7 +92,7 @@ class DirectoryWalk:
         self._is_excluded = is_excluded
         self._path_count_by_link: Counter[str] = Counter()
 
-    def __iter__(self) -> Iterator[Listing | SkippedItem]:
+    def __iter__(self) -> Iterator[DirectoryListing | SkippedItem]:
         pending = [WalkEntry("", self.root, ())]
         while pending:
             directory = pending.pop()
@@ -132,11 +132,11 @@ class DirectoryWalk:
             return "symlink points to a directory that contains it"
         return ""
 
-    def _list(self, directory: WalkEntry, real_path: str) -> Listing:
+    def _list(self, directory: WalkEntry, real_path: str) -> DirectoryListing:
         if real_path != directory.path:
             self._count_link(directory)
         folder = os.path.join(directory.relative_path, "")
-        listing = Listing(folder, (*directory.parents, real_path), [], [], [], [])
+        listing = DirectoryListing(folder, (*directory.parents, real_path), [], [], [], [])
         with os.scandir(real_path) as entries:
             for entry in entries:
                 self._choose_list(listing, entry).append(entry.name)
@@ -144,7 +144,7 @@ class DirectoryWalk:
             names.sort()
         return listing
 
-    def _choose_list(self, listing: Listing, entry: os.DirEntry[str]) -> list[str]:
+    def _choose_list(self, listing: DirectoryListing, entry: os.DirEntry[str]) -> list[str]:
         if self._is_hidden(entry.name):
             return listing.hidden
         try:

@@ -8,8 +8,8 @@ from dkv._host.files import FileError, input_name, open_input
 from dkv_services.admin.import_export.directory_source import PRIVATE_KEY_REASON, FileReader
 from dkv_services.admin.import_export.directory_walk import (
     HIDDEN_TARGET_REASON,
+    DirectoryListing,
     DirectoryWalk,
-    Listing,
     display_path,
 )
 from dkv_services.admin.import_export.json_entries import Base64Fields
@@ -73,12 +73,12 @@ class ImportSource:
             raise FileError(f"{input_name(self._path)}: {error}") from None
 
     def _read_directory(self, limits: SizeLimits) -> Iterator[SourceItem]:
-        # Listing the tree costs little beside reading it. It gives the total, and finds links that
+        # DirectoryListing the tree costs little beside reading it. It gives the total, and finds links that
         # multiply the paths before anything is written.
         self.total = 0
         hidden = NameSample()
         for listing in DirectoryWalk(self._path, include_hidden=self._include_hidden):
-            if isinstance(listing, Listing):
+            if isinstance(listing, DirectoryListing):
                 self.total += len(listing.files)
                 for name in listing.hidden:
                     hidden.add(display_path(listing.relative_path + name))
@@ -92,7 +92,9 @@ class ImportSource:
         walk = DirectoryWalk(self._path, include_hidden=self._include_hidden)
         reader = FileReader(walk, self._mapping, limits)
         for listing in walk:
-            for item in reader.read(listing) if isinstance(listing, Listing) else [listing]:
+            for item in (
+                reader.read(listing) if isinstance(listing, DirectoryListing) else [listing]
+            ):
                 yield _with_advice(item) if isinstance(item, SkippedItem) else item
 
     def _read_file(self, limits: SizeLimits) -> Iterator[SourceItem]:

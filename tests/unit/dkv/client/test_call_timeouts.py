@@ -3,12 +3,13 @@
 import inspect
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import UTC, datetime
 from itertools import islice
 from typing import Any
 
 import pytest
 
-from dkv import AccessControl, Client, Invalid, Pipeline, Rejected
+from dkv import AccessControl, ChangePlan, Client, Difference, Invalid, Item, Pipeline, Rejected
 from dkv._limits import SECOND
 from dkv._protocol import ops
 from dkv.client._blocking.methods import SyncMethods
@@ -31,6 +32,9 @@ ARGUMENTS = {
     "password_hash": "",
     "role": "reader",
     "op": ops.Members(),
+    "time": datetime.fromtimestamp(0, UTC),
+    "values": {"k/a": "1"},
+    "plan": ChangePlan(b"k/", (Difference(None, Item(b"k/b", b"", 0, 0, 0)),), (), 1, True, None),
 }
 
 

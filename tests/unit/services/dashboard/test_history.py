@@ -15,7 +15,7 @@ from dkv.testing import MemoryCluster
 from dkv_services.change_filter import ChangeFilter
 from dkv_services.dashboard import history
 from dkv_services.dashboard.auth import HttpError
-from dkv_services.dashboard.history import Position, read_folder_history, read_key_history
+from dkv_services.dashboard.history import ChangePosition, read_folder_history, read_key_history
 from tests.unit.services.dashboard.harness import Dashboard, run_with_dashboard
 
 FOLDER = ChangeFilter(prefix=b"app/")
@@ -34,7 +34,7 @@ def read_pages(cluster: MemoryCluster, wanted: ChangeFilter) -> list[Any]:
         async with cluster.async_client(name="team", read=["app/"]) as kv:
             pages: list[Any] = [await read_folder_history(kv, wanted, None)]
             while last := pages[-1]["next"]:
-                after = Position(last["revision"], wanted.prefix + b64decode(last["name"]))
+                after = ChangePosition(last["revision"], wanted.prefix + b64decode(last["name"]))
                 pages.append(await read_folder_history(kv, wanted, after))
             return pages
 
@@ -113,7 +113,7 @@ def test_slow_search_returns_what_it_has(
             assert rows([page]) == [(9, "k", "put", "")]
             assert page["next"] == {"revision": 9, "name": "aw=="}
             with pytest.raises(HttpError, match="choose a longer prefix"):
-                await read_folder_history(kv, FOLDER, Position(9, b"app/k"))
+                await read_folder_history(kv, FOLDER, ChangePosition(9, b"app/k"))
 
     monkeypatch.setattr(history, "SEARCH_TIMEOUT_S", 0)
     monkeypatch.setattr(AsyncClient, "history_prefix", stall)

@@ -15,7 +15,7 @@ import pytest
 from dkv._host.files import FileError
 from dkv_services.admin.import_export import read_ahead
 from dkv_services.admin.import_export.directory_source import FileReader
-from dkv_services.admin.import_export.directory_walk import DirectoryWalk, Listing
+from dkv_services.admin.import_export.directory_walk import DirectoryListing, DirectoryWalk
 from dkv_services.admin.import_export.read_ahead import ReadAhead
 from dkv_services.admin.import_export.source import ImportSource
 from dkv_services.admin.import_export.source_items import KeyMapping, KeyValue, Remark, SizeLimits
@@ -210,7 +210,7 @@ def test_entry_that_becomes_a_link_is_not_followed(
 
     walk = DirectoryWalk(tmp_path / "in")
     *_, listing = walk
-    assert isinstance(listing, Listing)
+    assert isinstance(listing, DirectoryListing)
     monkeypatch.setattr(walk, "resolve", resolve_and_swap)
     swap_if("listed")
     items = FileReader(walk, KeyMapping(), LIMITS).read(listing)
