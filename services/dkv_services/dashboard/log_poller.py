@@ -136,7 +136,7 @@ class LogPoller:
             self._cursor = last_index
 
     def _advance_cursor(self, page: TailResult) -> float:
-        """ChangePosition the cursor, and return the seconds to wait before the next request."""
+        """Position the cursor, and return the seconds to wait before the next request."""
         lag = page.applied_index - page.after
         if not self._cursor or lag > _MAX_LAG_ENTRIES:
             self._cursor = max(page.applied_index - _BACKFILL_ENTRIES, 1)

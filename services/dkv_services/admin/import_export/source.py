@@ -73,7 +73,7 @@ class ImportSource:
             raise FileError(f"{input_name(self._path)}: {error}") from None
 
     def _read_directory(self, limits: SizeLimits) -> Iterator[SourceItem]:
-        # DirectoryListing the tree costs little beside reading it. It gives the total, and finds links that
+        # Listing the tree costs little beside reading it. It gives the total, and finds links that
         # multiply the paths before anything is written.
         self.total = 0
         hidden = NameSample()
