@@ -129,7 +129,7 @@ def describe_python_client() -> Iterator[str]:
             yield from (f"{name} field {n}: {f}" for n, f in enumerate(cls._fields, 1))
         elif issubclass(cls, Struct):
             if cls is not NodeStatus:  # Diagnostics may change in any release.
-                yield from (f"{name}.{field}" for field in cls.__struct_fields__)
+                yield from (f"{name}.{field}" for field in cls.__struct_fields__ if field[0] != "_")
         elif issubclass(cls, dict):
             yield from (f"{name} key {key}" for key in cls.__annotations__)
         elif cls is not Code:

@@ -1,6 +1,5 @@
 """A plan of changes, and the result of applying it."""
 
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
 from msgspec import Struct
@@ -26,8 +25,7 @@ class SkippedKey(Struct, frozen=True, gc=False):
     author: str = ""
 
 
-@dataclass(frozen=True)
-class ChangePlan:
+class ChangePlan(Struct, frozen=True):
     """What a deployment or a revert would change. It is false if that is nothing.
 
     Attributes:
@@ -45,7 +43,7 @@ class ChangePlan:
     store_revision: int
     is_atomic: bool
     # Without a layout, only the keys that change must be as they were.
-    _layout: Layout | None = field(repr=False, compare=False)
+    _layout: Layout | None
 
     def __bool__(self) -> bool:
         return bool(self.changes)
