@@ -18,13 +18,18 @@ _NAMES = ("a", "b", "k/x", "m", "p/x", "z")
 _WRITER_MARK = b"writer"
 
 Settings = dict[bytes, bytes | None]
+Versions = frozenset[tuple[bytes, int]]  # Each key with its `mod_revision`.
 
 
 class _State(NamedTuple):
-    """The managed keys from the revision `since` on, and whether the writer has made them so."""
+    """The managed keys from the revision `since` on, and whether the writer has made them so.
+
+    `versions` identifies the state. It recurs only if a key is created and deleted again.
+    """
 
     since: int
     settings: Settings
+    versions: Versions = frozenset()
     is_manual: bool = False
 
 
@@ -37,7 +42,7 @@ class DeploymentWorkload(Workload):
 
     def __init__(self, world: World, ttl: float) -> None:
         super().__init__(world, ttl)
-        self._planned: dict[int, list[Settings]] = defaultdict(list)  # By `_State.since`.
+        self._planned: dict[Versions, list[Settings]] = defaultdict(list)
         self._states = [_State(0, {})]
         self._followed_count = 0
         self._checked_count = 0
@@ -64,7 +69,7 @@ class DeploymentWorkload(Workload):
             names = self.rng.sample(_NAMES, 4)
             wanted = {f"{_PREFIX}{name}".encode(): self.rng.choice([b"1", b"2"]) for name in names}
             plan = await client.kv.plan_apply(_PREFIX, wanted)
-        self._planned[self._state(plan.store_revision).since].append(wanted)
+        self._planned[self._state(plan.store_revision).versions].append(wanted)
         await asyncio.sleep(self.rng.choice([0, 0.1]))  # The user reads the plan.
         try:
             result = await client.kv.apply_plan(plan)
@@ -110,14 +115,17 @@ class DeploymentWorkload(Workload):
         return self._states[bisect_right(self._states, revision, key=lambda state: state.since) - 1]
 
     def _follow_history(self) -> None:
-        versions = list(islice(self.world.all_versions.values(), self._followed_count, None))
-        self._followed_count += len(versions)
-        for revision, group in groupby(versions, lambda version: version.revision):
+        written = list(islice(self.world.all_versions.values(), self._followed_count, None))
+        self._followed_count += len(written)
+        for revision, group in groupby(written, lambda version: version.revision):
             changes = list(group)
             if managed := {each.key: each.value for each in changes if _is_managed(each.key)}:
                 merged = self._states[-1].settings | managed
                 settings = {key: value for key, value in merged.items() if value is not None}
-                self._states.append(_State(revision, settings, changes[-1].key == _WRITER_MARK))
+                revisions = dict(self._states[-1].versions) | dict.fromkeys(managed, revision)
+                versions = frozenset((key, revisions[key]) for key in settings)
+                is_manual = changes[-1].key == _WRITER_MARK
+                self._states.append(_State(revision, settings, versions, is_manual))
 
     def _check_conflict(self, plan: ChangePlan) -> None:
         changed_at = self._state(self.revision).since
@@ -131,7 +139,7 @@ class DeploymentWorkload(Workload):
     def check_safety(self) -> None:
         self._follow_history()
         for before, after in pairwise(self._states[self._checked_count :]):
-            is_explained = after.is_manual or after.settings in self._planned[before.since]
+            is_explained = after.is_manual or after.settings in self._planned[before.versions]
             assert is_explained, f"no serial order explains revision {after.since}"
             self._checked_count += 1
 
