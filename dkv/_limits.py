@@ -37,7 +37,6 @@ MAX_TXN_LIST_LENGTH = 128
 MAX_TXN_PARTS = 8_192  # Limits both comparisons and operations, including nested transactions.
 MAX_TXN_DEPTH = 16
 MAX_TXN_KEYS = 4_096  # Existing keys in the ranges that a transaction compares, deletes or copies.
-MAX_APPLY_KEYS = 2_000  # The keys of a deployment. Its transaction compares each of them twice.
 MAX_RANGE_DELETE_KEYS = 1_000
 # The versions that one log entry may write beyond those in its payload, and the total size of their
 # keys (see `dkv_actors.core.kv.entry_budget`). A lease has the same limits, so that one entry can
@@ -50,6 +49,7 @@ MAX_LEASE_TTL_MS = 9 * 10**12
 
 # -- Client messages ------------------------------------------------------------------------------
 MAX_OPERATIONS_PER_MESSAGE = 1024
+MAX_APPLY_KEYS = 2_000  # The keys of a deployment. Its transaction compares each of them twice.
 MAX_MESSAGE_BYTES = 256 * KIB  # Applies to messages with more than one operation.
 # When disk space is low, transactions that add no data are still accepted, so that clients can
 # delete keys. But their conditions take up space in the log. Such a request is therefore limited to
