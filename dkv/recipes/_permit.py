@@ -8,14 +8,13 @@ from dkv import _timers, lowlevel
 from dkv.client import (
     AsyncClient,
     AsyncPermit,
-    Code,
     Compacted,
     Compare,
     Denied,
     Do,
     If,
     LeaseLost,
-    Rejected,
+    Outcome,
     RequestError,
     background_work,
 )
@@ -41,7 +40,7 @@ class SharedPermit(AsyncPermit):
     def __init__(self, kv: AsyncClient, prefix: bytes, ttl: float, description: str) -> None:
         super().__init__(description)
         self._kv = kv
-        self._lease = kv.lease(ttl, on_lost=lambda _lease: self._on_lease_lost())
+        self._lease = lowlevel.txn_lease(kv, ttl, on_lost=lambda _lease: self._on_lease_lost())
         self._key = b"%b%x" % (prefix, self._lease.id)
         self._watcher: asyncio.Task[None] | None = None
         self._loss_message = ""
@@ -60,24 +59,22 @@ class SharedPermit(AsyncPermit):
             raise LeaseLost(self._loss_message)
         self._lease.check()
 
-    async def create(self, when: Sequence[Compare]) -> bool:
-        """Create the key if the conditions hold, and return whether it was created.
+    async def create(self, when: Sequence[Compare], read: Do) -> Outcome:
+        """Grant the lease and create the key in one transaction, if the conditions hold.
 
-        The caller must call `release` in any case. That also settles a put whose outcome is
-        unknown: either its key is deleted, or it arrives later and fails for lack of its lease.
+        Unless a condition fails or the transaction is rejected, the caller must call `release`.
+        That also settles a transaction whose outcome is unknown, which it cannot overtake.
+
+        Args:
+            when: The conditions.
+            read: Runs just before the key is created. Its result follows that of the grant.
         """
-        await self._lease
         put = Do.put(self._key, lowlevel.default_lock_value(self._kv), lease=self._lease)
-        try:
-            outcome = await self._kv.txn(when, [put])
-        except Rejected as error:
-            if error.code is Code.LEASE_NOT_FOUND:
-                return False
-            raise
+        outcome = await self._lease.grant(when, [read, put])
         if outcome:
             self.token = outcome.store_revision
             self._watcher = lowlevel.create_task(self._kv, self._watch_key())
-        return outcome.succeeded
+        return outcome
 
     async def _release_and_verify(self) -> bool:
         try:

@@ -6,8 +6,8 @@ Holders and waiters have separate keys under the recipe's prefix:
     waiters/LEASE         a plain lock, whose holder is the first waiter
 
 A contender creates its permit in a transaction that counts the conflicting permits. That condition
-alone enforces the limit. The plain lock adds fairness: a contender that finds no room, or finds
-others waiting, must hold that lock to create its permit.
+alone enforces the limit. The plain lock adds fairness: the transaction also requires that nobody
+waits, or that the contender holds that lock. Without contention, it is the only request.
 
 Only the first waiter watches the permits, and every other waiter watches its predecessor. So any
 release wakes one waiter, which in turn wakes the next when it leaves the line. Apache Curator's
@@ -32,6 +32,7 @@ from dkv.client import (
     Item,
     LeaseLost,
     Page,
+    Rejected,
     Unavailable,
 )
 from dkv.recipes._base import RETRY_DELAY_S, TRANSIENT_ERRORS, RetryPause, logger, to_text
@@ -108,6 +109,7 @@ class WaitingLine:
         self.rule = rule
         self.ttl = ttl
         self.waiters = kv.lock(rule.prefix + b"waiters", ttl=ttl)
+        self.is_empty = If.count(rule.prefix + b"waiters/") == 0
         self.permit_prefix = b"%bholders/%b-" % (rule.prefix, rule.mode)
         self.conflict_prefix = b"%bholders/%b" % (rule.prefix, rule.conflicts_with)
         self.has_reached_cluster = False
@@ -138,12 +140,13 @@ class WaitingLine:
             # Such a key is no longer held, and would never expire.
             detached = [item for item in page.items if not item.lease]
             if not detached:
-                self._warn_of_other_modes(page.items)
+                self.warn_of_other_modes(page.items)
                 return page
             for item in detached:
                 await self.kv.txn([If.lease(item.key) == 0], [Do.delete(item.key)], timeout=timeout)
 
-    def _warn_of_other_modes(self, holders: Sequence[Item]) -> None:
+    def warn_of_other_modes(self, holders: Sequence[Item]) -> None:
+        """Log once that one of these holders has another limit, if the rule expects the same."""
         if self._has_warned or not self.rule.expects_same_mode:
             return
         if others := [item for item in holders if not item.key.startswith(self.permit_prefix)]:
@@ -215,6 +218,10 @@ class Contender:
         return permit
 
     async def _try_without_waiting(self) -> SharedPermit | None:
+        if self._time_left() != 0:
+            return await self._create_permit(self._line.is_empty)
+        # A single try reads first, as for a plain lock. Polling then writes nothing, and keys that
+        # are detached from their lease cannot make every try fail.
         return None if await self._line.must_wait() else await self._create_permit()
 
     async def _wait_in_line(self) -> SharedPermit | None:
@@ -265,8 +272,17 @@ class Contender:
         line = self._line
         self._pending = SharedPermit(self._kv, line.permit_prefix, line.ttl, self._rule.description)
         has_room = If.count(line.conflict_prefix) < self._rule.limit
-        if not await self._pending.create([has_room, *conditions]):
-            await self._revoke_pending()
+        holders = Do.list(line.conflict_prefix, limit=self._rule.limit, keys_only=True)
+        try:
+            outcome = await self._pending.create([has_room, *conditions], holders)
+        except Rejected:
+            self._pending = None  # There is no lease to revoke.
+            raise
+        line.has_reached_cluster = True
+        if outcome:
+            line.warn_of_other_modes(outcome.results[1].items)
+        else:
+            self._pending = None
         return self._pending
 
     async def _revoke_pending(self) -> None:

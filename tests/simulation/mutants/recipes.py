@@ -8,7 +8,7 @@ from dkv.recipes import _permit as permit
 from dkv.recipes._base import AsyncBackgroundRecipe
 from dkv.recipes._permit import SharedPermit
 from dkv.recipes._snapshot import StateBuilder
-from dkv.recipes._waiting_line import Contender, WaitingLine
+from dkv.recipes._waiting_line import Contender
 from dkv.recipes._work_queue import search
 from dkv.recipes._work_queue.claim import Claim
 from dkv.recipes._work_queue.claimer import Claimer
@@ -275,7 +275,7 @@ RECIPES = (
         "reader_overtakes_waiting_writer",
         "A contender that finds room does not wait for those who came before it.",
         FaultTest(ReadWriteLockWorkload, kill_clients),
-        (Edit(WaitingLine, "must_wait", "has_waiters or ", ""),),
+        (Edit(Contender, "_try_without_waiting", "self._line.is_empty", ""),),
     ),
     Mutant(
         "first_interruption_uses_an_attempt",

@@ -98,7 +98,9 @@ async def test_each_contender_applies_its_own_limit(
     assert "same limit" not in caplog.text
     assert not await AsyncSemaphore(kv, "app/a", 1).acquire(0)
     assert await AsyncSemaphore(kv, "app/a", 3).acquire(0)
-    assert "same limit" in caplog.text
+    assert "has limit 1 here" in caplog.text
+    assert await AsyncSemaphore(kv, "app/a", 4).acquire()
+    assert "has limit 4 here" in caplog.text
 
 
 @pytest.mark.ci
@@ -301,6 +303,24 @@ def count_traffic() -> Iterator[Counter[str]]:
         patch.setattr(AsyncWatch, "_pop", count_event)
         patch.setattr(LoopDriver, "start_call", count_request)
         yield counts
+
+
+@with_memory_cluster
+async def test_acquiring_without_contention_takes_one_request(kv: AsyncClient) -> None:
+    lock = AsyncReadWriteLock(kv, "app/a")
+    for free in AsyncSemaphore(kv, "app/a", 2), lock.read(), lock.write():
+        with count_traffic() as counts:
+            permit = await free.acquire()
+        assert counts["requests"] == 1
+        await permit.release()
+
+
+@pytest.mark.parametrize("timeout", [0, None])
+@with_memory_cluster
+async def test_keys_without_a_lease_keep_nobody_out(kv: AsyncClient, timeout: float | None) -> None:
+    await kv.put(HOLDERS + "limit1-1", "")
+    await kv.put(WAITERS + "1", "")
+    assert await AsyncSemaphore(kv, "app/a", 1).acquire(timeout)
 
 
 @pytest.mark.ci
