@@ -19,6 +19,7 @@ _UNRELATED_TO_THE_CLIENT = (
     "dkv._failures.",
     "dkv._host.process_identity.",
     "dkv._missing_attribute.",
+    "dkv._pause.",
     "dkv._retry_log.",
     "dkv._schedule_record.",
     "dkv._timers",
