@@ -218,11 +218,18 @@ class Contender:
         return permit
 
     async def _try_without_waiting(self) -> SharedPermit | None:
-        if self._time_left() != 0:
+        if self._time_left() == 0:
+            # A single try reads first, as for a plain lock. Polling then writes nothing, and keys
+            # that are detached from their lease cannot make every try fail.
+            return None if await self._line.must_wait() else await self._create_permit()
+        try:
             return await self._create_permit(self._line.is_empty)
-        # A single try reads first, as for a plain lock. Polling then writes nothing, and keys that
-        # are detached from their lease cannot make every try fail.
-        return None if await self._line.must_wait() else await self._create_permit()
+        except Rejected as error:
+            if error.code is not Code.TXN_TOO_LARGE:
+                raise
+            # There are more holders and waiters than the conditions can count.
+            self._line.has_reached_cluster = True
+            return None
 
     async def _wait_in_line(self) -> SharedPermit | None:
         if self._time_left() == 0:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from dkv._errors import Code
+from dkv._limits import MAX_TXN_KEYS
 from dkv.client import (
     AsyncClient,
     AsyncWatch,
@@ -321,6 +322,16 @@ async def test_keys_without_a_lease_keep_nobody_out(kv: AsyncClient, timeout: fl
     await kv.put(HOLDERS + "limit1-1", "")
     await kv.put(WAITERS + "1", "")
     assert await AsyncSemaphore(kv, "app/a", 1).acquire(timeout)
+
+
+@pytest.mark.ci
+@with_memory_cluster
+async def test_writer_waits_for_more_readers_than_a_condition_can_count(kv: AsyncClient) -> None:
+    lock = AsyncReadWriteLock(kv, "app/a")
+    async with kv.lease(600) as lease, lock.read():
+        readers = [f"app/a/.rwlock/holders/read-{n}" for n in range(MAX_TXN_KEYS)]
+        await asyncio.gather(*(kv.put(key, "", lease=lease) for key in readers))
+        assert not await lock.write().acquire(0.05)
 
 
 @pytest.mark.ci
