@@ -4,7 +4,7 @@ A cache publishes each state by replacing one reference. Readers in other thread
 lock, and can neither see half of an update nor delay the thread that renews leases.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, ValuesView
 from dataclasses import dataclass, field, replace
 from math import isqrt
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
@@ -56,6 +56,8 @@ class CacheTable(Generic[T]):
     base: dict[str, CacheEntry[T]] = field(default_factory=dict)
     recent: dict[str, CacheEntry[T] | None] = field(default_factory=dict)
     size: int = 0
+    # Not a `cached_property`, whose lock in Python 3.11 could be held during a fork.
+    _sorted_values: tuple[T, ...] | None = field(default=None, init=False, compare=False)
 
     def get(self, key: str) -> CacheEntry[T] | None:
         """Return a key's entry, if it has one."""
@@ -70,6 +72,14 @@ class CacheTable(Generic[T]):
             else:
                 entries[key] = entry
         return entries
+
+    def sorted_values(self) -> tuple[T, ...]:
+        """Return the decoded values, sorted by key. They are collected on the first call."""
+        if (values := self._sorted_values) is None:
+            entries = self.merged()
+            values = tuple([entries[key].decoded for key in sorted(entries)])
+            object.__setattr__(self, "_sorted_values", values)
+        return values
 
     def updated(self, changes: dict[str, CacheEntry[T] | None]) -> "CacheTable[T]":
         """Return a table that includes these changes."""
@@ -105,9 +115,22 @@ class CacheSnapshot(Mapping[str, T]):
     def __len__(self) -> int:
         return self._table.size
 
+    def values(self) -> ValuesView[T]:
+        """Return the values, sorted by key."""
+        return _SnapshotValues(self)
+
     def __repr__(self) -> str:
         # The values may be secrets.
         return f"<CacheSnapshot of {len(self)} keys at revision {self.store_revision}>"
+
+
+class _SnapshotValues(ValuesView[T]):
+    """A view that does not sort and look up the keys again for each iteration."""
+
+    _mapping: CacheSnapshot[T]
+
+    def __iter__(self) -> Iterator[T]:
+        return iter(self._mapping._table.sorted_values())
 
 
 @dataclass(frozen=True)

@@ -17,6 +17,7 @@ async def test_instances_come_and_go(app: Application) -> None:
     first = await app.start("Registration", "app/web", "a:80", ttl=TTL_S)
     second = await app.start("Registration", "app/web", "a:80", ttl=TTL_S)
     await invoke(web.sync)
+    web.instances.clear()  # The list belongs to its caller.
     assert web.instances == ["a:80", "a:80"]
     assert await invoke(second.update, "b:80")
     await invoke(first.close)
