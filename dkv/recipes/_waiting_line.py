@@ -222,14 +222,7 @@ class Contender:
             # A single try reads first, as for a plain lock. Polling then writes nothing, and keys
             # that are detached from their lease cannot make every try fail.
             return None if await self._line.must_wait() else await self._create_permit()
-        try:
-            return await self._create_permit(self._line.is_empty)
-        except Rejected as error:
-            if error.code is not Code.TXN_TOO_LARGE:
-                raise
-            # There are more holders and waiters than the conditions can count.
-            self._line.has_reached_cluster = True
-            return None
+        return await self._create_permit(self._line.is_empty)
 
     async def _wait_in_line(self) -> SharedPermit | None:
         if self._time_left() == 0:
@@ -244,9 +237,14 @@ class Contender:
 
     async def _wait_for_room(self, place: AsyncPermit) -> SharedPermit | None:
         """Wait as the first in line. Raise `LeaseLost` if that place is lost."""
+        has_tried = False
         while self._time_left() != 0:
             place.check()
             try:
+                if not has_tried:  # While the line moves there is room, and a read would slow it.
+                    has_tried = True
+                    if permit := await self._create_permit(place.held):
+                        return permit
                 conflicts = await self._line.read_conflicts()
                 if not self._line.has_room(conflicts):
                     await self._wait_for_release(place, conflicts.store_revision)
@@ -282,14 +280,17 @@ class Contender:
         holders = Do.list(line.conflict_prefix, limit=self._rule.limit, keys_only=True)
         try:
             outcome = await self._pending.create([has_room, *conditions], holders)
-        except Rejected:
+        except Rejected as error:
             self._pending = None  # There is no lease to revoke.
-            raise
-        line.has_reached_cluster = True
-        if outcome:
-            line.warn_of_other_modes(outcome.results[1].items)
+            # More holders and waiters than the conditions can count are a reason to wait.
+            if error.code is not Code.TXN_TOO_LARGE:
+                raise
         else:
-            self._pending = None
+            if outcome:
+                line.warn_of_other_modes(outcome.results[1].items)
+            else:
+                self._pending = None
+        line.has_reached_cluster = True
         return self._pending
 
     async def _revoke_pending(self) -> None:
