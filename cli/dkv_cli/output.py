@@ -121,11 +121,11 @@ def _encode_raw_cell(value: Any) -> bytes:
 
 
 def _format_cell(value: Any) -> str:
-    if value is None:
-        return ""
+    if isinstance(value, (bytes, str)):
+        return escape(value)
     if isinstance(value, bool):
         return "yes" if value else "no"
-    return escape(value) if isinstance(value, bytes | str) else str(value)
+    return "" if value is None else str(value)
 
 
 class Table:
@@ -136,37 +136,50 @@ class Table:
 
     def __init__(self, columns: Sequence[str]) -> None:
         self._columns = columns
-        self._widths = [len(column) for column in columns]
+        self._widths = [len(column) for column in columns[:-1]]  # The last one is not padded.
         self._header_printed = False
 
     def add(self, rows: list[JsonObject]) -> None:
         """Print rows, widening the columns as needed. The first call also prints the header."""
-        from rich.cells import cell_len  # Imported lazily: most commands print no table.
-
         lines = [[_format_cell(row[column]) for column in self._columns] for row in rows]
-        for cells in lines:
-            for index, cell in enumerate(cells):
-                self._widths[index] = max(self._widths[index], cell_len(cell))
+        for index, width in enumerate(self._widths):
+            self._widths[index] = max([width, *[_display_width(cells[index]) for cells in lines]])
         if not self._header_printed:
             self._header_printed = True
             headings = [_format_heading(column) for column in self._columns]
-            click.echo(click.style(self._format_line(headings), bold=True))
-        for cells in lines:
-            click.echo(self._format_line(cells))
+            click.echo(click.style(self._format_lines([headings]), bold=True))
+        if lines:
+            click.echo(self._format_lines(lines))
 
-    def _format_line(self, cells: list[str]) -> str:
-        from rich.cells import cell_len, set_cell_size
-
-        *leading_cells, last_cell = cells
-        line = "".join(
-            set_cell_size(cell, width) + "  "
-            for cell, width in zip(leading_cells, self._widths, strict=False)
-        )
+    def _format_lines(self, lines: list[list[str]]) -> str:
+        columns = [
+            [cells[index] + " " * (width - _display_width(cells[index])) for cells in lines]
+            for index, width in enumerate(self._widths)
+        ]
+        last_column = [cells[-1] for cells in lines]
         if sys.stdout.isatty():
-            width = max(os.get_terminal_size().columns - cell_len(line), _MIN_LAST_COLUMN_WIDTH)
-            if cell_len(last_cell) > width:
-                last_cell = set_cell_size(last_cell, width - 1).rstrip() + "…"
-        return (line + last_cell).rstrip()
+            used = sum(width + len("  ") for width in self._widths)
+            room = max(os.get_terminal_size().columns - used, _MIN_LAST_COLUMN_WIDTH)
+            last_column = [_truncate(cell, room) for cell in last_column]
+        return "\n".join(
+            ["  ".join(cells).rstrip() for cells in zip(*columns, last_column, strict=True)]
+        )
+
+
+def _display_width(text: str) -> int:
+    if text.isascii():
+        return len(text)
+    from rich.cells import cell_len  # Imported lazily: most commands do not need it.
+
+    return cell_len(text)
+
+
+def _truncate(text: str, width: int) -> str:
+    if _display_width(text) <= width:
+        return text
+    from rich.cells import set_cell_size
+
+    return set_cell_size(text, width - 1).rstrip() + "…"
 
 
 def reserve_stdout_for(file: Path | None) -> AbstractContextManager[object]:

@@ -44,8 +44,10 @@ def dump_json(value: Any, indent: int | None = None, *, ensure_ascii: bool = Fal
         ensure_ascii: Also escape the printable characters outside ASCII.
     """
     text = json.dumps(to_json_value(value), ensure_ascii=ensure_ascii, indent=indent)
-    if text.isprintable():
-        return text
-    return "".join(
-        char if char.isprintable() or char == "\n" else json.dumps(char)[1:-1] for char in text
-    )
+    return "\n".join(map(_escape_unprintable, text.split("\n")))
+
+
+def _escape_unprintable(line: str) -> str:
+    if line.isprintable():
+        return line
+    return "".join(char if char.isprintable() else json.dumps(char)[1:-1] for char in line)

@@ -2,6 +2,7 @@
 
 import io
 import json
+import os
 from contextlib import redirect_stdout
 
 import pytest
@@ -103,6 +104,17 @@ def test_table_is_aligned_and_has_one_header(capsys: pytest.CaptureFixture[str])
     table.add([{"key": b"a", "mod_revision": None}, {"key": b"b", "mod_revision": True}])
     lines = capsys.readouterr().out.splitlines()
     assert lines == ["KEY     MOD REVISION", "漢漢漢  1", "a", "b       yes"]
+
+
+def test_terminal_truncates_the_last_column(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    monkeypatch.setattr("os.get_terminal_size", lambda *_: os.terminal_size((25, 24)))
+    values = "v" * 20, "v" * 21, "漢" * 11
+    Table(("key", "value")).add([{"key": b"k", "value": value} for value in values])
+    _heading, *lines = capsys.readouterr().out.splitlines()
+    assert lines == ["k    " + "v" * 20, "k    " + "v" * 19 + "…", "k    " + "漢" * 9 + "…"]
 
 
 def test_piped_output_is_not_truncated(capsys: pytest.CaptureFixture[str]) -> None:

@@ -126,7 +126,7 @@ def _print_table(pages: Iterator[Page], keys_only: bool) -> str:
     for page in pages:
         table.add(
             [
-                {**item_summary_to_json(item, keys_only), "revision": item.mod_revision}
+                {"key": item.key, "revision": item.mod_revision, "value": item.value}
                 for item in page.items
             ]
         )
@@ -179,8 +179,8 @@ def _print_json(pages: Iterator[Page], keys_only: bool) -> str:
 def _print_jsonl(pages: Iterator[Page], keys_only: bool) -> str:
     token = ""
     for page in pages:
-        for item in page.items:
-            click.echo(format_json(item_summary_to_json(item, keys_only)))
+        lines = [format_json(item_summary_to_json(item, keys_only)) + "\n" for item in page.items]
+        click.echo("".join(lines), nl=False)
         token = format_token(page)
     return token
 
