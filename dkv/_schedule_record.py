@@ -1,7 +1,7 @@
 """The stored record of a scheduled task, which the recipe writes and deployments leave alone."""
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 else:
     _Datetime = next(base for base in datetime.__mro__ if base.__module__ == "datetime")
 _ENCODER = msgspec.json.Encoder(enc_hook=_Datetime.isoformat)
+_StructT = TypeVar("_StructT", bound=Struct)
 _Time = Annotated[_Datetime, Meta(tz=True)]
 # An attempt is "released" if its replica has given the claim back without calling the function.
 RunOutcome = Literal["running", "succeeded", "failed", "interrupted", "released"]
@@ -23,7 +24,7 @@ class Attempt(Struct, frozen=True, omit_defaults=True):
     """One claim of a run.
 
     Attributes:
-        due: When the run was due.
+        due: When the run was due, or was requested.
         attempt: The number of the attempt, from 1.
         host: The host name and process id of its replica.
         token: The fencing token of that replica's lock.
@@ -31,6 +32,7 @@ class Attempt(Struct, frozen=True, omit_defaults=True):
         started_at: When it was claimed.
         finished_at: When it ended, or when another replica noticed its death.
         error: The type of the function's exception, whose message may contain secrets.
+        requested_by: The user that has triggered the run, or None if it is a scheduled one.
     """
 
     due: _Time
@@ -41,8 +43,11 @@ class Attempt(Struct, frozen=True, omit_defaults=True):
     started_at: _Time
     finished_at: _Time | None = None
     error: str | None = None
+    requested_by: str | None = None
 
     def __str__(self) -> str:
+        if self.requested_by is not None:
+            return f"the run that {self.requested_by!r} triggered at {self.due.isoformat()}"
         return f"attempt {self.attempt} of the run due at {self.due.isoformat()}"
 
     def has_same_claim(self, other: "Attempt") -> bool:
@@ -65,10 +70,13 @@ class Record(Struct, frozen=True, omit_defaults=True):
         schedule: The schedule of the replica that has last started, or claimed a run.
         since: Runs of that schedule up to this time are not made up.
         next_due: The next run of that schedule. Only monitoring reads it.
-        last_run: The latest attempt. Its due time never decreases.
+        last_run: The latest attempt of a scheduled run. Its due time never decreases.
         skipped: The latest span of skipped runs.
-        previous_failure: The latest attempt before `last_run` that has failed or was interrupted,
-            unless one has succeeded since. A replica before 1.2.1 drops it.
+        previous_failure: The latest attempt before `latest_attempt` that has failed or was
+            interrupted, unless one has succeeded since. A replica before 1.2.1 drops it.
+        triggered_run: The latest attempt of a triggered run. In `last_run`, it would move the due
+            times. A replica before 2.0.0 drops it, and the next field.
+        triggered_last: Whether `triggered_run` was claimed after `last_run`.
     """
 
     schedule: str
@@ -77,6 +85,8 @@ class Record(Struct, frozen=True, omit_defaults=True):
     last_run: Attempt | None = None
     skipped: SkippedRuns | None = None
     previous_failure: Attempt | None = None
+    triggered_run: Attempt | None = None
+    triggered_last: bool = False
 
     @property
     def handled_until(self) -> datetime:
@@ -88,30 +98,66 @@ class Record(Struct, frozen=True, omit_defaults=True):
         )
 
     @property
+    def latest_attempt(self) -> Attempt | None:
+        """The attempt that was claimed last, of a scheduled or a triggered run."""
+        return self.triggered_run if self.triggered_last else self.last_run
+
+    @property
+    def running_attempt(self) -> Attempt | None:
+        """The attempt that has no outcome yet, although its replica may have died."""
+        last = self.latest_attempt
+        return last if last and last.outcome == "running" else None
+
+    @property
     def latest_failure(self) -> Attempt | None:
         """The latest attempt that has failed or was interrupted, unless one has succeeded since."""
-        last = self.last_run
+        last = self.latest_attempt
         return last if last and last.outcome in ("failed", "interrupted") else self.previous_failure
+
+    def counterpart_of(self, attempt: Attempt) -> Attempt | None:
+        """Return the latest attempt of the same kind: scheduled or triggered."""
+        return self.last_run if attempt.requested_by is None else self.triggered_run
 
     def with_claim(self, claim: Attempt) -> "Record":
         """Return the record with a new attempt, which must not hide that the last one failed."""
-        return replace(self, last_run=claim, previous_failure=self.latest_failure)
+        record = replace(self._with_attempt(claim), previous_failure=self.latest_failure)
+        return replace(record, triggered_last=claim.requested_by is not None)
 
     def with_outcome(self, attempt: Attempt) -> "Record":
-        """Return the record with the outcome of its last attempt."""
+        """Return the record with the outcome of the attempt's counterpart."""
+        record = self._with_attempt(attempt)
         if attempt.outcome == "succeeded":
-            return replace(self, last_run=attempt, previous_failure=None)
-        return replace(self, last_run=attempt)
+            return replace(record, previous_failure=None)
+        return record
+
+    def _with_attempt(self, attempt: Attempt) -> "Record":
+        if attempt.requested_by is None:
+            return replace(self, last_run=attempt)
+        return replace(self, triggered_run=attempt)
 
 
 def parse_record(value: bytes) -> Record | None:
     """Decode a key's value, or return None if it is not a record."""
-    try:
-        return msgspec.json.decode(value, type=Record)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
-        return None  # The message may quote the value, which may be another program's secret.
+    return _parse(value, Record)
 
 
 def encode_record(record: Record) -> bytes:
     """Return the value of a task's key."""
     return _ENCODER.encode(record)
+
+
+def parse_attempt(value: bytes) -> Attempt | None:
+    """Decode the value of a request, or return None unless a replica has taken it up."""
+    return _parse(value, Attempt)
+
+
+def encode_attempt(claim: Attempt) -> bytes:
+    """Return the value with which a replica takes up a request."""
+    return _ENCODER.encode(claim)
+
+
+def _parse(value: bytes, kind: type[_StructT]) -> _StructT | None:
+    try:
+        return msgspec.json.decode(value, type=kind)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None  # The message may quote the value, which may be another program's secret.

@@ -26,8 +26,9 @@ from dkv import lowlevel
 from dkv.client import AsyncClient, Client, Invalid, Misconfigured
 from dkv.client._concurrency.gevent_compat import SharedEvent
 from dkv.recipes import AsyncScheduledRun, AsyncScheduledTask
-from dkv.recipes._base import AsyncBackgroundRecipe, check_count
+from dkv.recipes._base import AsyncBackgroundRecipe, check_count, to_bytes
 from dkv.recipes._blocking import run_into_future
+from dkv.recipes._scheduled_task.changes import ChangeFeed
 from dkv.recipes._scheduled_task.entry_list import EntryList
 from dkv.recipes._scheduled_task.task import Slots
 
@@ -126,9 +127,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             stack.callback(sender.close)
             entries = self._create_tasks(background.kv, sender)
             entry_list = EntryList(background.kv, self._prefix, entries)
+            feed = ChangeFeed(background.kv, to_bytes(self._prefix))
             for name, entry in entries.items():
+                entry._share_feed(feed)
                 entry._omit_absent_runs(entry_list.entries[name])
-            tasks = [entry_list, *entries.values()]
+            tasks = [feed, entry_list, *entries.values()]
             stack.callback(background.run_cleanup, partial(_close_tasks, tasks, sender))
             for task in tasks:
                 background.run(partial(task.start, wait=False))

@@ -5,13 +5,13 @@ recipes in `dkv.recipes` need nothing else. See docs/reference/lowlevel.md.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
 from dkv import _timers
 from dkv._prefixes import check_prefix
 from dkv._protocol import ops
-from dkv.client import AsyncClient, Client
+from dkv.client import AsyncClient, AsyncElection, AsyncLeaderPermit, Client, Compare, Item
 from dkv.client._blocking.background_thread import BackgroundRunner
 from dkv.client._lease import AsyncLease, TxnLease
 from dkv.client._loop_driver import LoopDriver
@@ -31,6 +31,7 @@ __all__ = [
     "default_lock_value",
     "ops",
     "sleep_until",
+    "try_campaign",
     "txn_lease",
     "wall_time",
 ]
@@ -155,6 +156,29 @@ def txn_lease(
         Invalid: `ttl` is out of range.
     """
     return TxnLease(kv, _find_driver(kv), ttl, on_lost)
+
+
+async def try_campaign(
+    election: AsyncElection, value: str | bytes, when: Iterable[Compare]
+) -> tuple[AsyncLeaderPermit, Item] | None:
+    """Try once to become the leader, in a single request that also checks conditions.
+
+    Unlike `campaign` with a timeout of 0, this does not look first. So it costs two writes if the
+    conditions hold and somebody else leads.
+
+    Args:
+        election: The election.
+        value: The value to publish as the leader.
+        when: The conditions. If one is false, no key is written.
+
+    Returns:
+        The permit, which the caller must release, and its key, whose timestamp tells the cluster's
+        time. None if a condition is false, somebody else leads, or the response was lost.
+
+    Raises:
+        Rejected: The request was not applied.
+    """
+    return await election._try_campaign(value, when)
 
 
 def _find_driver(kv: object) -> LoopDriver:

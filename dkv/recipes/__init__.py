@@ -13,12 +13,19 @@ takes a `Client`, and runs `AsyncX` on that client's background thread. Recipes 
 Only the names that this module exports are public.
 """
 
+from dkv._pause import Pause
 from dkv.recipes._cache import AsyncCache, Cache
 from dkv.recipes._discovery import AsyncDiscovery, Discovery
 from dkv.recipes._leader_task import AsyncLeadership, AsyncLeaderTask, Leadership, LeaderTask
 from dkv.recipes._read_write_lock import AsyncReadWriteLock, ReadWriteLock
 from dkv.recipes._registration import AsyncRegistration, Registration
-from dkv.recipes._scheduled_task.blocking import ScheduledRun, ScheduledTask
+from dkv.recipes._scheduled_task.blocking import ScheduleControl, ScheduledRun, ScheduledTask
+from dkv.recipes._scheduled_task.control import (
+    AsyncScheduleControl,
+    RunNotStarted,
+    ScheduleNotFound,
+    TriggeredRun,
+)
 from dkv.recipes._scheduled_task.task import AsyncScheduledRun, AsyncScheduledTask
 from dkv.recipes._semaphore import AsyncSemaphore, Semaphore
 from dkv.recipes._snapshot import CacheChange, CacheSnapshot, DecodeFailed
@@ -35,6 +42,7 @@ __all__ = [
     "AsyncLeadership",
     "AsyncReadWriteLock",
     "AsyncRegistration",
+    "AsyncScheduleControl",
     "AsyncScheduledRun",
     "AsyncScheduledTask",
     "AsyncSemaphore",
@@ -48,11 +56,16 @@ __all__ = [
     "Job",
     "LeaderTask",
     "Leadership",
+    "Pause",
     "ReadWriteLock",
     "Registration",
+    "RunNotStarted",
+    "ScheduleControl",
+    "ScheduleNotFound",
     "ScheduledRun",
     "ScheduledTask",
     "Semaphore",
+    "TriggeredRun",
     "WorkQueue",
     "Worker",
 ]

@@ -8,10 +8,17 @@ the lock `NAME/.running`. Its holder claims the run in the record, calls the fun
 the outcome. The others wait until the lock is free. If the record then still has a claim, its
 replica has died.
 
+Operators write pauses and requests for a run under `NAME/.control/`. A replica reads them with the
+record, and its claim fails if they have changed since.
+
     schedule     when runs are due
-    record       the record's format, and reading and writing it
-    planner      what a record and the time call for, without I/O
+    keys         the names of the keys below `NAME/`
+    record       reading and writing the record
+    planner      what a record, its controls and the time call for, without I/O
     task         the loop that follows the plan, and calls the function
+    task_log     that loop's messages and warnings
+    changes      the watch that wakes that loop
+    control      pausing, resuming and triggering a task
     blocking     the classes for `Client`
     entry_list   which tasks an application has, for the Celery scheduler
 """

@@ -1,13 +1,16 @@
-"""The scheduled task for `Client`."""
+"""The scheduled task and its control for `Client`."""
 
 import threading
 from collections.abc import Callable
+from functools import partial
 
+from dkv._pause import Pause
 from dkv.client import Client
 from dkv.lowlevel import BackgroundRunner
 from dkv.recipes._base import Key
 from dkv.recipes._blocking import get_background
 from dkv.recipes._function_recipe import BaseLeadership, FunctionRecipe
+from dkv.recipes._scheduled_task.control import AsyncScheduleControl, TriggeredRun
 from dkv.recipes._scheduled_task.task import AsyncScheduledRun, AsyncScheduledTask
 
 
@@ -17,6 +20,8 @@ class ScheduledRun(BaseLeadership):
     Attributes:
         due: When the run was due, as an aware datetime in the task's time zone.
         attempt: The number of this attempt, from 1.
+        requested_by: The user that has triggered the run, or None if it is a scheduled one. A
+            triggered run is due when it was requested.
         stopping: A `threading.Event` that is set when the function must end, because the lease is
             lost, `close` was interrupted, or `shutdown_timeout` has passed. A function that returns
             has finished the run, so raise an exception to give up.
@@ -26,6 +31,7 @@ class ScheduledRun(BaseLeadership):
         super().__init__(inner)
         self.due = inner.due
         self.attempt = inner.attempt
+        self.requested_by = inner.requested_by
         self.stopping = background.create_event(set_on_fork=True)
 
 
@@ -108,3 +114,76 @@ class ScheduledTask(FunctionRecipe[AsyncScheduledTask]):
     async def _run_attempt(self, inner: AsyncScheduledRun) -> None:
         run = ScheduledRun(self._background, inner)
         await self._run_function(run, run.stopping)
+
+
+class ScheduleControl:
+    """Pauses, resumes and triggers a scheduled task, a job of `dkvctl cron` or an entry of beat.
+
+    It works in any process, and does not need the job's code::
+
+        invoices = ScheduleControl(kv, "jobs/invoices")
+        invoices.pause(12 * 3600)
+        invoices.run()
+
+    Args:
+        kv: The client, which needs to read the key `name`, and to write the prefix `name/`.
+        name: The name of the task.
+
+    Raises:
+        Invalid: `name` is empty.
+    """
+
+    def __init__(self, kv: Client, name: Key) -> None:
+        self._background = get_background(kv, self)
+        self._inner = AsyncScheduleControl(self._background.kv, name)
+
+    def pause(self, duration: float | None = None) -> Pause:
+        """Let no scheduled run or retry start. A run in progress continues.
+
+        Runs that are due during the pause are not made up. If the task is already paused, this
+        replaces the end and the author of that pause.
+
+        Args:
+            duration: Seconds until the pause ends by itself. Default: it lasts until `resume`.
+
+        Returns:
+            The pause.
+
+        Raises:
+            ScheduleNotFound: There is no such task.
+            Invalid: `duration` is not positive, or the task's key holds something else.
+        """
+        return self._background.run(self._inner.pause, duration)
+
+    def resume(self) -> bool:
+        """End the pause. The task continues with its next due time.
+
+        Returns:
+            Whether the task was paused.
+
+        Raises:
+            ScheduleNotFound: There is no such task.
+            Invalid: The task's key holds something else.
+        """
+        return self._background.run(self._inner.resume)
+
+    def run(self, *, timeout: float | None = None) -> TriggeredRun:
+        """Ask for an extra run, also during a pause, and wait until a replica has taken it up.
+
+        The run gets one attempt, and moves no due time. If the call is cancelled or interrupted,
+        the request is withdrawn, unless it has been taken up.
+
+        Args:
+            timeout: Seconds to wait. By default, the call waits for a run that is in progress,
+                however long that takes, and then for 30 seconds.
+
+        Returns:
+            The run, which may not have finished. The task's record gets its outcome.
+
+        Raises:
+            RunNotStarted: No replica has taken the request up in time.
+            ScheduleNotFound: There is no such task.
+            Invalid: `timeout` is negative, or the task's key holds something else.
+            Uncertain: The run may have started, or may yet start.
+        """
+        return self._background.run(partial(self._inner.run, timeout=timeout))

@@ -3,21 +3,37 @@
 from typing import NamedTuple
 
 from dkv._errors import before_write
-from dkv._schedule_record import Attempt, Record, encode_record, parse_record
-from dkv.client import AsyncClient, Code, Compare, Do, If, Invalid
+from dkv._pause import parse_pause
+from dkv._schedule_record import Attempt, Record, encode_attempt, encode_record, parse_record
+from dkv.client import AsyncClient, Code, Compare, Do, If, Invalid, Item
 from dkv.recipes._base import to_text
-
-# The names of a task's locks, below `NAME/`.
-RUN_LOCK = b".running"
-START_LOCK = b".starting"
+from dkv.recipes._scheduled_task.keys import CONTROLS, PAUSES, REQUESTS, RUN_LOCK
+from dkv.recipes._scheduled_task.planner import Controls
 
 
 class StoredRecord(NamedTuple):
-    """The result of a read. If the key does not exist, it has no record and `mod_revision` 0."""
+    """A task's keys as of one revision.
+
+    Attributes:
+        record: The record, or None if its key does not exist.
+        mod_revision: The revision of that key, or 0.
+        store_revision: The revision of the read.
+        pause_items: The keys of the pauses, oldest first.
+        request: The key of the oldest request that no replica has taken up.
+        may_be_locked: Whether there is any key under the lock of the runs.
+    """
 
     record: Record | None
     mod_revision: int
     store_revision: int
+    pause_items: tuple[Item, ...] = ()
+    request: Item | None = None
+    may_be_locked: bool = False
+
+    @property
+    def controls(self) -> Controls:
+        """What operators have asked for."""
+        return Controls(tuple(map(parse_pause, self.pause_items)), self.request)
 
 
 class RecordStore:
@@ -26,37 +42,73 @@ class RecordStore:
     def __init__(self, kv: AsyncClient, key: bytes) -> None:
         self._kv = kv
         self._key = key
+        self._prefix = key + b"/"
 
     async def read(self) -> StoredRecord:
-        """Read the record. Raise `Invalid` if the key holds anything else."""
+        """Read the task's keys. Raise `Invalid` if that of the record holds anything else."""
+        reads = [
+            Do.get(self._key),
+            Do.list(self._prefix + CONTROLS, full=True),
+            Do.list(self._prefix + RUN_LOCK + b"/", keys_only=True, limit=1),
+        ]
         with before_write():
-            outcome = await self._kv.txn(then=[Do.get(self._key)], consistency="linearizable")
-        (item,) = outcome.results
-        if item is None:
-            return StoredRecord(None, 0, outcome.store_revision)
-        if (record := parse_record(item.value)) is None:
+            outcome = await self._kv.txn(then=reads, consistency="linearizable")
+        item, controls, contenders = outcome.results
+        record = None
+        if item is not None and (record := parse_record(item.value)) is None:
             raise Invalid(
                 Code.BAD_REQUEST,
                 f"key {to_text(self._key)!r} is damaged, or is not the record of a scheduled task; "
                 "put back a value from `dkvctl history`, delete the key, or choose another name",
             )
-        return StoredRecord(record, item.mod_revision, outcome.store_revision)
+        requests = filter(self._is_open_request, controls.items)
+        return StoredRecord(
+            record,
+            item.mod_revision if item else 0,
+            outcome.store_revision,
+            tuple(each for each in controls.items if each.key.startswith(self._prefix + PAUSES)),
+            min(requests, key=lambda request: request.mod_revision, default=None),
+            bool(contenders.items),
+        )
+
+    def _is_open_request(self, item: Item) -> bool:
+        # A key without a lease is a copy, for which nobody waits.
+        return item.key.startswith(self._prefix + REQUESTS) and bool(item.lease) and not item.value
+
+    def is_unchanged(self, stored: StoredRecord) -> list[Compare]:
+        """Return the conditions that the record, pauses and request are still as they were read."""
+        conditions = [
+            If.mod_revision(self._key) == stored.mod_revision,
+            If.all(self._prefix + CONTROLS).mod_revision < stored.store_revision + 1,
+        ]
+        return [*conditions, If.exists(stored.request.key)] if stored.request else conditions
 
     async def write(self, record: Record, stored: StoredRecord, *conditions: Compare) -> bool:
         """Replace what was read, and return False if it has changed or a condition is false."""
-        is_unchanged = If.mod_revision(self._key) == stored.mod_revision
-        put = Do.put(self._key, encode_record(record))
-        return bool(await self._kv.txn([is_unchanged, *conditions], [put]))
+        operations = [Do.put(self._key, encode_record(record))]
+        if stored.request and (claim := _find_new_trigger(stored.record, record)):
+            operations.append(Do.put(stored.request.key, encode_attempt(claim), ignore_lease=True))
+        return bool(await self._kv.txn([*self.is_unchanged(stored), *conditions], operations))
 
     async def finish(self, attempt: Attempt, before_claim: StoredRecord) -> None:
         """Store an attempt's outcome, if the record names that attempt. This needs no lock."""
         while (record := (stored := await self.read()).record) is not None:
-            if record.last_run == attempt:
+            recorded = record.counterpart_of(attempt)
+            if recorded == attempt:
                 return
-            if record.last_run and record.last_run.has_same_claim(attempt):
+            if recorded and recorded.has_same_claim(attempt):
                 record = record.with_outcome(attempt)
             elif stored.mod_revision != before_claim.mod_revision:
                 return
             # If the claim is still on its way, writing the same record again makes it fail.
-            if await self.write(record, stored):
+            is_unchanged = If.mod_revision(self._key) == stored.mod_revision
+            if await self._kv.txn([is_unchanged], [Do.put(self._key, encode_record(record))]):
                 return
+
+
+def _find_new_trigger(before: Record | None, after: Record) -> Attempt | None:
+    """Return the claim that takes up a request, which that of a released run does not."""
+    earlier = before.triggered_run if before else None
+    if after.triggered_run == earlier or (earlier and earlier.outcome == "released"):
+        return None
+    return after.running_attempt

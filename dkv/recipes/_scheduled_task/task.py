@@ -7,7 +7,7 @@ cannot interrupt it between a claim and its outcome.
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import NamedTuple
@@ -20,17 +20,15 @@ from dkv._failures import is_failure
 from dkv._schedule_record import Attempt, Record
 from dkv.client import (
     AsyncClient,
-    AsyncElection,
     AsyncLeaderPermit,
     Code,
+    If,
     Invalid,
-    Item,
     RequestError,
     Uncertain,
 )
 from dkv.recipes._base import (
     CURABLE_ERRORS,
-    RETRY_DELAY_S,
     Key,
     LoggedFailure,
     RetryPause,
@@ -45,16 +43,17 @@ from dkv.recipes._base import (
 )
 from dkv.recipes._function_recipe import AsyncFunctionRecipe, BaseLeadership
 from dkv.recipes._permit import wait_for_change
+from dkv.recipes._scheduled_task.changes import ChangeFeed
+from dkv.recipes._scheduled_task.keys import CONTROLS, RUN_LOCK, START_LOCK
 from dkv.recipes._scheduled_task.planner import Absence, Planner
-from dkv.recipes._scheduled_task.record import RUN_LOCK, START_LOCK, RecordStore, StoredRecord
+from dkv.recipes._scheduled_task.record import RecordStore, StoredRecord
 from dkv.recipes._scheduled_task.schedule import parse_schedule
+from dkv.recipes._scheduled_task.task_log import TaskLog
 
 # A recorded due time only rises, so one that is far ahead would stop all replicas until then.
 _MAX_CLOCK_LEAD = timedelta(seconds=60)
 # A full store still admits a lock, so each try adds to its history before the claim is rejected.
 _QUOTA_DELAY_S = 5.0
-_WARNING_INTERVAL_S = 60.0
-_SLOW_CLOSE_WARNING_S = 8.0  # Docker kills a container after 10 s.
 
 # The work of a turn. It gets the permit, and a time that is safe to record.
 _Turn = Callable[[AsyncLeaderPermit, datetime], Awaitable[None]]
@@ -101,12 +100,17 @@ class AsyncScheduledRun(BaseLeadership):
     Attributes:
         due: When the run was due, as an aware datetime in the task's time zone.
         attempt: The number of this attempt, from 1.
+        requested_by: The user that has triggered the run, or None if it is a scheduled one. A
+            triggered run is due when it was requested.
     """
 
-    def __init__(self, permit: AsyncLeaderPermit, due: datetime, attempt: int) -> None:
+    def __init__(
+        self, permit: AsyncLeaderPermit, due: datetime, attempt: int, requested_by: str | None
+    ) -> None:
         super().__init__(permit)
         self.due = due
         self.attempt = attempt
+        self.requested_by = requested_by
 
 
 class AsyncScheduledTask(AsyncFunctionRecipe):
@@ -156,6 +160,9 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         self._pause = RetryPause(kv, f"run {self._description}")
         self._slots: Slots | None = None
         self._presence: Presence | None = None
+        feed = ChangeFeed(kv, self._prefix + CONTROLS)
+        self._own_feed: ChangeFeed | None = feed
+        self._changes = feed.subscribe(key)
         self._identity = (id(kv), self._prefix)
         self._reset_state()
 
@@ -193,6 +200,11 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         """Start as a new task does if a run was due during an absence, instead of making it up."""
         self._presence = presence
 
+    def _share_feed(self, feed: ChangeFeed) -> None:
+        """Rely on a feed that the caller runs, instead of on a watch for this task alone."""
+        self._own_feed = None
+        self._changes = feed.subscribe(self._prefix[:-1])
+
     def _share_slots(self, slots: Slots) -> None:
         """Call the function only while no other task in the same slot calls its own.
 
@@ -210,11 +222,10 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         self._checked_at = self._now()
         # This replica's place in its own schedule, or None until it has stored that schedule.
         self._handled_until: datetime | None = None
-        # The latest due time that this replica has seen another one handle on another schedule.
-        self._rival_due: datetime | None = None
-        # When each warning may next be logged, on the monotonic clock.
-        self._next_rival_warning_s = 0.0
-        self._next_overdue_warning_s = 0.0
+        # How long the task has waited for its slot since its record has had this next due time.
+        self._waited = timedelta()
+        self._waited_for: datetime | None = None
+        self._log = TaskLog(self._kv, self._description, self._planner.schedule)
 
     def _now(self) -> datetime:
         return datetime.fromtimestamp(lowlevel.wall_time(self._kv), UTC)
@@ -225,6 +236,13 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
     # -- following the schedule ------------------------------------------------------------------
     async def _run(self) -> None:
         self._reset_state()
+        if self._own_feed is None:
+            await self._follow_schedule()
+        else:
+            async with self._child_task(self._own_feed.follow()):
+                await self._follow_schedule()
+
+    async def _follow_schedule(self) -> None:
         while True:
             try:
                 await self._step()
@@ -239,6 +257,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
 
     async def _step(self) -> None:
         """Read the record, and then wait for the next run, or try to change the record."""
+        self._changes.reset()
         stored = await self._store.read()
         record = stored.record
         is_returning = record is not None and await self._is_returning(record)
@@ -250,27 +269,31 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
                 "clock, or delete the task's key if its time is wrong",
             )
         if is_returning:
-            await self._compete(START_LOCK, stored, partial(self._store_return, stored))
+            await self._start_turn(stored, partial(self._store_return, stored))
             return
         if record and record.schedule == self._planner.schedule.description:
             self._handled_until = record.handled_until
         if record is None or self._handled_until is None:
-            # This has a lock of its own, so that a start does not wait for a long run.
-            await self._compete(START_LOCK, stored, partial(self._store_schedule, stored))
+            await self._start_turn(stored, partial(self._store_schedule, stored))
             return
         if self._presence:
             self._presence.is_stored.set()
         self._set_ready()
-        self._warn_of_rival_schedule(record)
+        self._log.warn_of_rival_schedule(record)
         record = self._planner.adopt(record, since=self._handled_until)
         self._checked_at = now
-        if now < (wake_time := self._planner.wake_time(record, now)):
+        wake_time = self._planner.wake_time(record, stored.controls, now)
+        if wake_time is None or now < wake_time:
             self._pause.record_success()
-            await lowlevel.sleep_until(self._kv, wake_time.timestamp())
+            await self._changes.sleep_until(wake_time, stored.store_revision)
+            return
+        if stored.may_be_locked and await self._wait_for_holder(RUN_LOCK, stored):
             return
         with self._held_slot:
-            waited = await self._take_slot(record)
-            await self._compete(RUN_LOCK, stored, partial(self._advance, stored, record, waited))
+            await self._take_slot(record)
+            # During the wait for the slot, another replica has often taken the run.
+            if not self._changes.has_changed_since(stored.store_revision):
+                await self._compete(RUN_LOCK, stored, partial(self._advance, stored, record))
 
     async def _is_returning(self, record: Record) -> bool:
         if self._presence is None or self._handled_until is not None:
@@ -278,22 +301,37 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         absence = await self._presence.find_absence()
         return bool(absence and self._planner.was_due_during(absence, record, self._checked_at))
 
-    async def _take_slot(self, record: Record) -> timedelta:
-        """Wait for a slot, if the task shares any, and return how long that took."""
+    async def _take_slot(self, record: Record) -> None:
+        """Wait for a slot, if the task shares any, and note how long that took."""
         if self._slots is None:
-            return timedelta()
+            return
+        if self._waited_for != record.next_due:
+            self._waited_for = record.next_due
+            self._waited = timedelta()
         # The record decides, or else each replica would have to see the task fail for itself.
         slot = self._slots.failing if record.latest_failure else self._slots.healthy
         asked_at = self._now()
         await slot.acquire()
         self._held_slot.callback(slot.release)
-        return self._now() - asked_at
+        self._waited += self._now() - asked_at
+
+    async def _start_turn(self, stored: StoredRecord, work: _Turn) -> None:
+        """Take a turn under a lock of its own, so that a start does not wait for a long run."""
+        if not await self._wait_for_holder(START_LOCK, stored):
+            await self._compete(START_LOCK, stored, work)
+
+    async def _wait_for_holder(self, lock_name: bytes, stored: StoredRecord) -> bool:
+        """If the lock is taken, wait until its holder has finished, and return True."""
+        # Nobody queues for the lock, where a dead waiter would delay the next run.
+        if (holder := await self._kv.election(self._prefix + lock_name).leader()) is None:
+            return False
+        revision = max(stored.store_revision, holder.mod_revision)
+        async with self._child_task(self._log.warn_of_other_holder(holder, self._store)):
+            await wait_for_change(self._kv, revision, self._pause, key=holder.key)
+        return True
 
     async def _compete(self, lock_name: bytes, stored: StoredRecord, work: _Turn) -> None:
-        """Take a turn if the lock is free, or else wait until its holder has finished."""
-        # Nobody queues for the lock, where a dead waiter would delay the next run.
-        lock = self._kv.election(self._prefix + lock_name, ttl=self._ttl)
-        turn = asyncio.create_task(self._try_turn(lock, work))
+        turn = asyncio.create_task(self._try_turn(self._prefix + lock_name, stored, work))
         # After `close`, nobody is left to hear that a request has failed.
         turn.add_done_callback(lambda turn: turn.cancelled() or turn.exception())
         try:
@@ -301,49 +339,44 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         except asyncio.CancelledError:
             await self._end_turn(turn)
             raise
-        self._held_slot.close()
-        if turn.result():
-            return
-        if holder := await lock.leader():
-            revision = max(stored.store_revision, holder.mod_revision)
-            async with self._child_task(self._warn_of_other_holder(holder)):
-                await wait_for_change(self._kv, revision, self._pause, key=holder.key)
-        else:
-            await _timers.sleep(RETRY_DELAY_S)
+        turn.result()
 
-    async def _end_turn(self, turn: asyncio.Task[bool]) -> None:
+    async def _end_turn(self, turn: asyncio.Task[None]) -> None:
         """Give the function time to finish, and then the turn to record its outcome."""
         self._is_stopping = True
         if (call := self._call) and not call.done():
             logger.info("%s is closing, and waits for its run", self._description)
-            async with self._child_task(self._warn_of_slow_close()):
+            async with self._child_task(self._log.warn_of_slow_close()):
                 await _timers.wait([call], timeout=self._shutdown_timeout)
             await self._stop_function(call)
         await _timers.wait([turn], timeout=self._kv.timeout)
         turn.cancel()
 
     # -- a turn ----------------------------------------------------------------------------------
-    async def _try_turn(self, lock: AsyncElection, work: _Turn) -> bool:
-        """Return False if the lock is taken."""
+    async def _try_turn(self, lock_name: bytes, stored: StoredRecord, work: _Turn) -> None:
+        """Do nothing if the lock is taken, or the task's keys have changed since they were read."""
         asked_at = self._now()
-        permit = await lock.campaign(lowlevel.default_lock_value(self._kv), timeout=0)
-        if permit is None:
-            return False
+        lock = self._kv.election(lock_name, ttl=self._ttl)
+        # With these conditions, a replica that has lost the race has no lease to revoke.
+        is_free = If.all(lock_name + b"/").mod_revision < stored.store_revision + 1
+        when = [is_free, *self._store.is_unchanged(stored)]
+        won = await lowlevel.try_campaign(lock, lowlevel.default_lock_value(self._kv), when)
+        if won is None:
+            return
+        permit, own_key = won
         try:
-            if own_key := await lock.leader():
-                locked_at = datetime.fromtimestamp(own_key.timestamp_ms / 1_000, UTC)
-                if asked_at > locked_at + _MAX_CLOCK_LEAD:
-                    raise _ClockError(
-                        asked_at,
-                        f"that of dkv's leader is at {locked_at.isoformat()}; synchronise them",
-                    )
-                # If the clock has jumped since, the next turn checks it again.
-                now = self._now()
-                if now <= locked_at + _MAX_CLOCK_LEAD and not self._is_stopping:
-                    await work(permit, now)
+            locked_at = datetime.fromtimestamp(own_key.timestamp_ms / 1_000, UTC)
+            if asked_at > locked_at + _MAX_CLOCK_LEAD:
+                raise _ClockError(
+                    asked_at,
+                    f"that of dkv's leader is at {locked_at.isoformat()}; synchronise them",
+                )
+            # If the clock has jumped since, the next turn checks it again.
+            now = self._now()
+            if now <= locked_at + _MAX_CLOCK_LEAD and not self._is_stopping:
+                await work(permit, now)
         finally:
             await permit.release()
-        return True
 
     async def _store_schedule(
         self, stored: StoredRecord, permit: AsyncLeaderPermit, now: datetime
@@ -351,14 +384,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         record = self._planner.adopt(stored.record, since=min(self._checked_at, now))
         if await self._store.write(record, stored, permit.held):
             self._handled_until = record.handled_until
-            logger.info(
-                "%s has the new schedule %r, and is next due at %s",
-                self._description,
-                record.schedule,
-                record.next_due.isoformat(),
-            )
-            if stored.record:
-                self._log_run_before_change(stored.record, record)
+            self._log.report_new_schedule(stored.record, record)
 
     async def _store_return(
         self, stored: StoredRecord, permit: AsyncLeaderPermit, now: datetime
@@ -367,67 +393,31 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         since = min(self._checked_at, now)
         record = self._planner.adopt(replace(stored.record, since=since), since)
         if await self._store.write(record, stored, permit.held):
-            logger.warning(
-                "%s does not make up the runs that were due while it was removed, and is next due "
-                "at %s",
-                self._description,
-                record.next_due.isoformat(),
-            )
-
-    def _log_run_before_change(self, before: Record, after: Record) -> None:
-        # The change may be older than it looks, if a replica of the old version had the last claim.
-        schedule = self._planner.schedule
-        if (first := schedule.next_after(before.handled_until)) <= after.since:
-            logger.warning(
-                "%s does not make up the run due at %s, because its schedule was %r until now",
-                self._description,
-                schedule.latest(first, after.since).isoformat(),
-                before.schedule,
-            )
+            self._log.report_return(record)
 
     async def _advance(
-        self,
-        stored: StoredRecord,
-        record: Record,
-        waited: timedelta,
-        permit: AsyncLeaderPermit,
-        now: datetime,
+        self, stored: StoredRecord, record: Record, permit: AsyncLeaderPermit, now: datetime
     ) -> None:
         """Write the next record, and make the attempt that it claims, if any."""
-        if now < self._planner.wake_time(record, now):  # The clock has stepped back.
-            return
         host = lowlevel.default_lock_value(self._kv)
-        updated = self._planner.advance(record, now, host, permit.token, waited)
-        last = updated.last_run
-        claim = last if last and last.outcome == "running" else None
+        controls = stored.controls
+        updated = self._planner.advance(record, controls, now, host, permit.token, self._waited)
+        if updated == record:  # The clock has stepped back.
+            return
+        claim = updated.running_attempt
         try:
             if not await self._store.write(updated, stored, permit.held):
                 return
         except Uncertain:
-            self._log_losses(record, updated)
+            self._log.report_losses(record, updated)
             if claim:
                 await self._record_outcome(replace(claim, outcome="released"), stored)
             raise
         self._pause.record_success()
-        self._log_losses(record, updated)
+        self._log.report_losses(record, updated)
         if claim:
-            await self._record_outcome(await self._attempt(claim, permit), stored)
-
-    def _log_losses(self, before: Record, after: Record) -> None:
-        if (skipped := after.skipped) and skipped != before.skipped:
-            logger.warning(
-                "%s skips the runs that were due from %s to %s, because none could start in time",
-                self._description,
-                skipped.first.isoformat(),
-                skipped.last.isoformat(),
-            )
-        if (last := before.last_run) and last.outcome == "running":
-            logger.error(
-                "%s: %s was interrupted, because %s has died or lost its lease",
-                self._description,
-                last,
-                last.host,
-            )
+            next_due = None if controls.active_pause(now) else updated.next_due
+            await self._record_outcome(await self._attempt(claim, permit, next_due), stored)
 
     async def _record_outcome(self, attempt: Attempt, before_claim: StoredRecord) -> None:
         action = f"record the outcome {attempt.outcome!r} of {self._description}"
@@ -445,13 +435,15 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         pause.record_success()
 
     # -- calling the function --------------------------------------------------------------------
-    async def _attempt(self, claim: Attempt, permit: AsyncLeaderPermit) -> Attempt:
+    async def _attempt(
+        self, claim: Attempt, permit: AsyncLeaderPermit, next_due: datetime | None
+    ) -> Attempt:
         """Run the function until it ends, and stop it if the lock is lost."""
         started_s = lowlevel.current_time(self._kv)
         self._claim = claim
         call = self._call = asyncio.create_task(self._call_function(claim, permit))
         loss = asyncio.create_task(permit.lost.wait())
-        warning = asyncio.create_task(self._warn_if_overdue(claim))
+        warning = asyncio.create_task(self._log.warn_if_overdue(claim, next_due))
         try:
             await asyncio.wait([call, loss], return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -471,7 +463,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         logger.info("%s: %s is starting", self._description, claim)
         due = claim.due.astimezone(self._planner.schedule.zone)
         try:
-            run = AsyncScheduledRun(permit, due, claim.attempt)
+            run = AsyncScheduledRun(permit, due, claim.attempt, claim.requested_by)
             check_has_run(self._function, await invoke(self._function, run))
         except asyncio.CancelledError:
             logger.error("%s: %s was cancelled", self._description, claim)
@@ -490,58 +482,3 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         logger.error(
             "%s: %s has failed", self._description, self._claim, exc_info=to_exc_info(error)
         )
-
-    # -- warning of what lasts -------------------------------------------------------------------
-    async def _warn_if_overdue(self, claim: Attempt) -> None:
-        next_due = self._planner.schedule.next_after(claim.due)
-        await lowlevel.sleep_until(self._kv, next_due.timestamp())
-        while True:
-            await _timers.sleep(self._next_overdue_warning_s - lowlevel.current_time(self._kv))
-            self._next_overdue_warning_s = lowlevel.current_time(self._kv) + _WARNING_INTERVAL_S
-            logger.warning(
-                "%s: the next run is due, and waits for %s, which has been running for %.0f s",
-                self._description,
-                claim,
-                (self._now() - claim.started_at).total_seconds(),
-            )
-
-    async def _warn_of_slow_close(self) -> None:
-        await _timers.sleep(_SLOW_CLOSE_WARNING_S)
-        logger.warning(
-            "%s cannot close until its run has finished; to limit the wait, set "
-            "`shutdown_timeout`, or `--shutdown-timeout` for `dkvctl cron`",
-            self._description,
-        )
-
-    async def _warn_of_other_holder(self, holder: Item) -> None:
-        """Keep warning if the lock's holder has claimed no run, as when a job is run by hand."""
-        while True:
-            await _timers.sleep(_WARNING_INTERVAL_S)
-            with suppress(RequestError):  # The client logs an outage.
-                record = (await self._store.read()).record
-                if record and record.last_run and record.last_run.token == holder.create_revision:
-                    return  # That replica warns by itself.
-                logger.warning(
-                    "%s waits for the lock %r, which is held as %.100r",
-                    self._description,
-                    to_text(holder.key.rpartition(b"/")[0]),
-                    to_text(holder.value or b""),
-                )
-
-    def _warn_of_rival_schedule(self, record: Record) -> None:
-        """Warn from the second run on another schedule, because one is normal in a deployment."""
-        own_schedule = self._planner.schedule.description
-        is_new_run = record.handled_until not in (record.since, self._rival_due)
-        if record.schedule == own_schedule or not is_new_run:
-            return
-        now_s = lowlevel.current_time(self._kv)
-        if self._rival_due and now_s >= self._next_rival_warning_s:
-            self._next_rival_warning_s = now_s + _WARNING_INTERVAL_S
-            logger.warning(
-                "%s has the schedule %r here, but another replica keeps running it on %r; give all "
-                "replicas the same schedule, and each job its own name",
-                self._description,
-                own_schedule,
-                record.schedule,
-            )
-        self._rival_due = record.handled_until

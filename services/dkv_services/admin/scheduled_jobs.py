@@ -5,11 +5,14 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal, NamedTuple
 
+from msgspec.structs import replace
+
+from dkv._pause import Pause, parse_pause
 from dkv._schedule_record import Attempt, Record, RunOutcome, parse_record
 from dkv.client import Client, Do, Item
 from dkv.client._locks.contenders import parse_lock_name
 from dkv.recipes._base import name_prefix
-from dkv.recipes._scheduled_task.record import RUN_LOCK
+from dkv.recipes._scheduled_task.keys import PAUSES, RUN_LOCK
 from dkv_services.formatting.text import escape, format_time_span
 
 JobOutcome = RunOutcome | Literal["skipped", "missing", "damaged"]
@@ -18,7 +21,9 @@ JobOutcome = RunOutcome | Literal["skipped", "missing", "damaged"]
 class JobProblem(NamedTuple):
     """Why a job fails its check: a stable code, and a message that is safe to print."""
 
-    code: Literal["missing", "damaged", "failed", "interrupted", "skipped", "overdue", "too_long"]
+    code: Literal[
+        "missing", "damaged", "failed", "interrupted", "skipped", "overdue", "too_long", "paused"
+    ]
     message: str
 
 
@@ -30,19 +35,35 @@ class JobStatus:
         name: The key of its record.
         outcome: What has become of its latest run, or None if it has had none.
         record: The record, unless that is "missing" or "damaged".
+        last_pause: Its latest pause, which may have ended.
     """
 
     name: bytes
     outcome: JobOutcome | None
     record: Record | None = None
+    last_pause: Pause | None = None
+
+    @property
+    def latest_attempt(self) -> Attempt | None:
+        """The attempt that was claimed last, of a scheduled or a triggered run."""
+        return self.record.latest_attempt if self.record else None
+
+    @property
+    def latest_failure(self) -> Attempt | None:
+        """The latest attempt that has failed or was interrupted, unless one has succeeded since."""
+        if self.outcome == "interrupted" and (last := self.latest_attempt):
+            return replace(last, outcome="interrupted")
+        return self.record.latest_failure if self.record else None
 
     @property
     def next_due(self) -> datetime | None:
         """The due time of the first run that has yet to start, or None without a record."""
         if self.record is None:
             return None
-        if self.outcome == "released" and self.record.last_run:
-            return self.record.last_run.due
+        last = self.record.last_run
+        if self.outcome == "released" and last and last.outcome == "released":
+            # A pause or a new schedule may have left that run out.
+            return last.due if last.due >= self.record.since else self.record.next_due
         return self.record.next_due
 
     @property
@@ -51,6 +72,10 @@ class JobStatus:
         if self.record and self.outcome in ("running", "released"):
             return self.record.previous_failure
         return None
+
+    def active_pause(self, now: datetime) -> Pause | None:
+        """Return the pause that has yet to end at this time, if any."""
+        return self.last_pause if self.last_pause and self.last_pause.is_active(now) else None
 
 
 def list_jobs(kv: Client, prefix: bytes) -> list[JobStatus]:
@@ -61,11 +86,13 @@ def list_jobs(kv: Client, prefix: bytes) -> list[JobStatus]:
     """
     records = {}
     locks: set[tuple[bytes, int]] = set()
+    pauses: dict[bytes, Pause] = {}
     for item in kv.list(prefix, full=True):
         if record := parse_record(item.value or b""):
             records[item.key] = record
         locks |= _find_locks([item])
-    return [_build_status(name, record, locks) for name, record in records.items()]
+        pauses |= _find_pauses([item])
+    return [_build_status(name, record, locks, pauses) for name, record in records.items()]
 
 
 def read_job(kv: Client, name: bytes) -> JobStatus:
@@ -76,12 +103,13 @@ def read_job(kv: Client, name: bytes) -> JobStatus:
     """
     prefix = name_prefix(name)
     key = prefix[:-1]
-    item, page = kv.txn(then=[Do.get(key), Do.list(prefix + RUN_LOCK + b"/", full=True)]).results
+    listings = [Do.list(prefix + part, full=True) for part in (RUN_LOCK + b"/", PAUSES)]
+    item, locks, pauses = kv.txn(then=[Do.get(key), *listings]).results
     if item is None:
         return JobStatus(key, "missing")
     if (record := parse_record(item.value)) is None:
         return JobStatus(key, "damaged")
-    return _build_status(key, record, _find_locks(page.items))
+    return _build_status(key, record, _find_locks(locks.items), _find_pauses(pauses.items))
 
 
 def _find_locks(items: Iterable[Item]) -> set[tuple[bytes, int]]:
@@ -93,14 +121,24 @@ def _find_locks(items: Iterable[Item]) -> set[tuple[bytes, int]]:
     }
 
 
-def _build_status(name: bytes, record: Record, locks: set[tuple[bytes, int]]) -> JobStatus:
-    last = record.last_run
-    if record.skipped and (last is None or record.skipped.last >= last.due):
-        return JobStatus(name, "skipped", record)
-    if last and last.outcome == "running" and (name + b"/" + RUN_LOCK, last.token) not in locks:
-        # Only another replica could record this, and there may be none.
-        return JobStatus(name, "interrupted", record)
-    return JobStatus(name, last.outcome if last else None, record)
+def _find_pauses(items: Iterable[Item]) -> dict[bytes, Pause]:
+    """Return the last pause of each job among items that are in key order."""
+    parts = ((item, item.key.rpartition(b"/" + PAUSES)[0]) for item in items)
+    return {name: parse_pause(item) for item, name in parts if name}
+
+
+def _build_status(
+    name: bytes, record: Record, locks: set[tuple[bytes, int]], pauses: dict[bytes, Pause]
+) -> JobStatus:
+    last = record.latest_attempt
+    outcome: JobOutcome | None = last.outcome if last else None
+    if last and outcome == "running":
+        # Only another replica could record an interruption, and there may be none.
+        is_held = (name + b"/" + RUN_LOCK, last.token) in locks
+        outcome = "running" if is_held else "interrupted"
+    elif record.skipped and (last is None or record.skipped.last >= last.due):
+        outcome = "skipped"
+    return JobStatus(name, outcome, record, pauses.get(name))
 
 
 def find_problems(
@@ -115,27 +153,37 @@ def find_problems(
         max_duration_s: For how long an attempt may run, or None for no limit.
 
     Yields:
-        Each problem. A healthy job has none.
+        Each problem. A healthy job has none. During a pause, a job can only be paused or running
+        for too long.
     """
-    if problem := _check_outcome(job):
-        yield problem
-    if failure := job.previous_failure:
-        yield _describe_failure(failure)
+    pause = job.active_pause(now)
+    if pause is None:
+        if problem := _check_outcome(job):
+            yield problem
+        if failure := job.previous_failure:
+            yield _describe_failure(failure)
+    elif pause.is_forgotten(now):
+        age = format_time_span((now - pause.since).total_seconds())
+        advice = "resume it, or pause it with --for"
+        message = f"{escape(pause.author)} has paused it without an end, {age} ago; {advice}"
+        yield JobProblem("paused", message)
     cause = "see whether a replica is up and what it logs, or restart one if the schedule is old"
-    if job.outcome == "running" and job.record and (last := job.record.last_run):
+    if job.outcome == "running" and (last := job.latest_attempt):
         duration_s = (now - last.started_at).total_seconds()
         running = f"has been running for {format_time_span(duration_s)} on {escape(last.host)}"
         cause = f"the previous run {running}"
         if max_duration_s is not None and duration_s > max_duration_s:
             yield JobProblem("too_long", f"{last} {running}")
-    if (due := job.next_due) and (overdue_s := (now - due).total_seconds()) > max_overdue_s:
-        late = format_time_span(overdue_s)
-        message = f"the run due at {due.isoformat()} is overdue by {late}; {cause}"
-        yield JobProblem("overdue", message)
+    if pause is None and (due := job.next_due):
+        resumed_at = job.last_pause.until if job.last_pause else None
+        if (overdue_s := (now - max(due, resumed_at or due)).total_seconds()) > max_overdue_s:
+            late = format_time_span(overdue_s)
+            message = f"the run due at {due.isoformat()} is overdue by {late}; {cause}"
+            yield JobProblem("overdue", message)
 
 
 def _check_outcome(job: JobStatus) -> JobProblem | None:
-    last = job.record.last_run if job.record else None
+    last = job.latest_attempt
     skipped = job.record.skipped if job.record else None
     match job.outcome:
         case "missing":

@@ -31,13 +31,14 @@ EXPORTS = {
         Discovery AsyncDiscovery Registration AsyncRegistration
         LeaderTask AsyncLeaderTask Leadership AsyncLeadership
         ScheduledTask AsyncScheduledTask ScheduledRun AsyncScheduledRun
+        ScheduleControl AsyncScheduleControl Pause TriggeredRun ScheduleNotFound RunNotStarted
         Semaphore AsyncSemaphore ReadWriteLock AsyncReadWriteLock
         WorkQueue AsyncWorkQueue Worker AsyncWorker Job AsyncJob
     """,
     "dkv.testing": "MemoryCluster",
     "dkv.lowlevel": """
         BackgroundRunner background_runner create_task claim_loop current_time default_lock_value
-        AllOf TxnLease txn_lease ops Response wall_time sleep_until check_prefix
+        AllOf TxnLease txn_lease ops Response wall_time sleep_until check_prefix try_campaign
     """,
 }
 

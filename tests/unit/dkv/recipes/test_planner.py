@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from dkv._schedule_record import Attempt
-from dkv.recipes._scheduled_task.planner import Planner
+from dkv.recipes._scheduled_task.planner import Controls, Planner
 from dkv.recipes._scheduled_task.schedule import IntervalSchedule
 
 
@@ -17,4 +17,4 @@ def test_running_attempt_is_checked_at_once(max_attempts: int) -> None:
     planner = Planner(IntervalSchedule(3_600), max_attempts, 60, max_delay_s=60)
     record = planner.adopt(None, since=due - timedelta(hours=1))
     record = record.with_claim(Attempt(due, 1, "host", 1, "running", due))
-    assert planner.wake_time(planner.adopt(record, since=now), now) == now
+    assert planner.wake_time(planner.adopt(record, since=now), Controls(), now) == now
