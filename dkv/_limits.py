@@ -38,6 +38,11 @@ MAX_TXN_PARTS = 8_192  # Limits both comparisons and operations, including neste
 MAX_TXN_DEPTH = 16
 MAX_TXN_KEYS = 4_096  # Existing keys in the ranges that a transaction compares, deletes or copies.
 MAX_RANGE_DELETE_KEYS = 1_000
+# The keys that one transaction may take. It stops before their size, with values, would pass the
+# second limit, but can always take one.
+MAX_TAKE_KEYS = 128
+MAX_TAKE_BYTES = 64 * KIB
+MAX_MARKER_BYTES = 512  # The value with which `take` marks a key.
 # The versions that one log entry may write beyond those in its payload, and the total size of their
 # keys (see `dkv_actors.core.kv.entry_budget`). A lease has the same limits, so that one entry can
 # end it.
@@ -83,6 +88,7 @@ VERSION_METADATA_BYTES = 100  # Allowance for a stored version, without its key 
 # The most that one entry stores by deleting or copying keys that it does not name.
 MAX_IMPLICIT_DELETE_BYTES = MAX_IMPLICIT_KEY_BYTES + MAX_IMPLICIT_KEYS * VERSION_METADATA_BYTES
 MAX_IMPLICIT_COPY_BYTES = MAX_IMPLICIT_DELETE_BYTES + MAX_VALUE_BYTES
+MAX_IMPLICIT_TAKE_BYTES = MAX_IMPLICIT_DELETE_BYTES + 1 * MIB  # An entry's budget for values.
 
 
 class RequestLimits(NamedTuple):

@@ -11,7 +11,8 @@ part of a log entry.
 
     1        Every log before BOOTSTRAPPED, the entry that completes the cluster's bootstrap.
     2 to 5   Releases up to 1.0.0rc1, whose data directories and peers are refused.
-    6        dkv 1.0 to 2.0.
+    6        dkv 1.0 to 1.4.
+    7        dkv 2.0: `take`, with leases that keep their keys, and the compare target `present`.
 
 A released level never changes. `tests/storage/golden` lists what each level contains, and has files
 that were written at it.
@@ -32,4 +33,4 @@ class Release(NamedTuple):
     version: str
 
 
-CURRENT_RELEASE = Release(level=6, version=__version__)
+CURRENT_RELEASE = Release(level=7, version=__version__)

@@ -9,19 +9,25 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
 from dkv import _timers
+from dkv._limits import MAX_TAKE_KEYS
 from dkv._prefixes import check_prefix
 from dkv._protocol import ops
+from dkv._protocol.results import TakenKey, TakeResult
 from dkv.client import AsyncClient, AsyncElection, AsyncLeaderPermit, Client, Compare, Item
 from dkv.client._blocking.background_thread import BackgroundRunner
-from dkv.client._lease import AsyncLease, TxnLease
+from dkv.client._lease import AsyncLease, AsyncLossEvent, TxnLease
 from dkv.client._loop_driver import LoopDriver
 from dkv.client._results import Response
-from dkv.client._txn import AllOf
+from dkv.client._txn import AllOf, if_present, map_result, put_sequential, take
 
 __all__ = [
+    "MAX_TAKE_KEYS",
     "AllOf",
+    "AsyncLossEvent",
     "BackgroundRunner",
     "Response",
+    "TakeResult",
+    "TakenKey",
     "TxnLease",
     "background_runner",
     "check_prefix",
@@ -29,8 +35,13 @@ __all__ = [
     "create_task",
     "current_time",
     "default_lock_value",
+    "if_present",
+    "map_result",
     "ops",
+    "put_sequential",
+    "sleep_step",
     "sleep_until",
+    "take",
     "try_campaign",
     "txn_lease",
     "wall_time",
@@ -122,9 +133,22 @@ async def sleep_until(kv: AsyncClient, time: float) -> None:
         kv: The client.
         time: The value that `wall_time` must reach, in seconds since the Unix epoch.
     """
+    while seconds := sleep_step(kv, time):
+        await _timers.sleep(seconds)
+
+
+def sleep_step(kv: AsyncClient, time: float) -> float:
+    """Pace a loop that waits both for a time on the wall clock and for something else.
+
+    Args:
+        kv: The client.
+        time: The value that `wall_time` must reach, in seconds since the Unix epoch.
+
+    Returns:
+        The seconds to wait before asking again, or 0 if that time has come.
+    """
     clock = _find_driver(kv).wall_clock
-    while (seconds := time - clock.now_s()) > 0:
-        await _timers.sleep(min(seconds, clock.max_sleep_s))
+    return min(max(time - clock.now_s(), 0), clock.max_sleep_s)
 
 
 def default_lock_value(kv: AsyncClient) -> str:

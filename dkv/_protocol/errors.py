@@ -22,7 +22,8 @@ class FeatureLevelError(InvalidRequestError):
 
     def __init__(self, feature: str) -> None:
         message = (
-            f"{feature} is not available at the cluster's current feature level; upgrade all "
-            "members and remove --feature-level-max wherever it is set"
+            f"{feature} is not available at the cluster's current feature level, because a member "
+            "is old, down or capped; upgrade and start all members, and remove "
+            "--feature-level-max wherever it is set"
         )
         super().__init__(Code.UNSUPPORTED, message)

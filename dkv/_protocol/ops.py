@@ -31,11 +31,13 @@ from dkv._limits import (
     MAX_LEASE_ID,
     MAX_LEASE_TTL_MS,
     MAX_LIST_LIMIT,
+    MAX_MARKER_BYTES,
     MAX_NAME_BYTES,
     MAX_RANGE_DELETE_KEYS,
     MAX_SPACE_DEPTH,
     MAX_TAIL_ENTRIES,
     MAX_TAIL_WAIT_MS,
+    MAX_TAKE_KEYS,
     MAX_WATCH_CREDIT_BYTES,
     MAX_WATCH_EVENTS,
     MAX_WATCH_WAIT_MS,
@@ -204,6 +206,50 @@ class Copy(Operation, frozen=True):
     prefix: Annotated[bytes, Rules(1, _KEY_LIMIT, scope=Scope.SOURCE)]
     to: Annotated[bytes, Rules(1, _KEY_LIMIT, scope=Scope.PREFIX)]
     move: bool = False
+
+
+@register
+class Take(Operation, frozen=True):
+    """Mark the first free keys under a prefix, and return them. Only a transaction may contain it.
+
+    The key PREFIX+NAME is free unless its marker, MARKERS+NAME, has a lease, or the transaction has
+    changed either of them. The keys themselves stay as they are.
+
+    Attributes:
+        prefix: Where the keys are.
+        markers: Where their markers are.
+        value: The value of the new markers.
+        lease: Their lease.
+        ttl_ms: Unless this is 0, grant the lease when the transaction takes its first key. That
+            lease *keeps its keys*: its end empties and detaches them instead of deleting them. A
+            marker without a lease thus shows that its holder has not finished.
+        limit: Stop once the transaction has taken this many keys.
+        start: The lowest NAME.
+        end: If not empty, the exclusive bound of NAME.
+        second_prefix: If not empty, further keys, which are merged with the others by NAME. Of two
+            keys with one NAME, the lower one is taken, and neither if either has been changed.
+        notes: If not empty, also return the value of NOTES+NAME for each key.
+        not_before_ms: Take nothing unless the leader's clock has reached this Unix time.
+    """
+
+    kind = replace(_WRITE, needs_space=True, returns=results.TakeResult, level=7, txn_level=7)
+
+    prefix: Annotated[bytes, Rules(1, _KEY_LIMIT, scope=Scope.PREFIX)]
+    markers: Annotated[bytes, Rules(1, _KEY_LIMIT, scope=Scope.PREFIX)]
+    value: Annotated[bytes, Rules(0, MAX_MARKER_BYTES, scope=Scope.NOTHING)]
+    lease: _LeaseId
+    ttl_ms: Annotated[int, Rules(0, MAX_LEASE_TTL_MS, scope=Scope.NOTHING)] = 0
+    limit: Annotated[int, Rules(1, MAX_TAKE_KEYS, scope=Scope.NOTHING)] = 1
+    start: _RangeEnd = b""
+    end: _RangeEnd = b""
+    second_prefix: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.PREFIX)] = b""
+    notes: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.PREFIX)] = b""
+    not_before_ms: _Number = 0
+
+    @property
+    def prefixes(self) -> tuple[bytes, ...]:
+        """The prefixes of the keys to choose from."""
+        return (self.prefix, self.second_prefix) if self.second_prefix else (self.prefix,)
 
 
 @register

@@ -75,3 +75,8 @@ def check_range(start: bytes, end: bytes) -> None:
         raise InvalidRequestError(
             Code.BAD_REQUEST, "invalid key range: `end` must be greater than `start`"
         )
+
+
+def sequential_key(prefix: bytes, revision: int, change: int, suffix: bytes) -> bytes:
+    """Return the key that a sequential put creates as the given change of a revision."""
+    return b"%b%016x-%03x%b" % (prefix, revision, change, suffix)

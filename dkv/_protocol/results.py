@@ -256,6 +256,39 @@ class LeasesResult(ArrayResult, frozen=True):
     token: bytes
 
 
+class TakenKey(ArrayResult, frozen=True):
+    """A key that `take` has marked.
+
+    Attributes:
+        key: The key.
+        value: Its value.
+        note: The value of its note, or None if it has none.
+        was_abandoned: Whether it had a marker without a lease.
+    """
+
+    key: bytes
+    value: bytes
+    note: bytes | None
+    was_abandoned: bool
+
+
+class TakeResult(ArrayResult, frozen=True):
+    """The result of `take`.
+
+    Attributes:
+        items: The keys, in the order of their names.
+        next: The name of the first key that is free or was not examined, even beyond `end`. It is
+            None if there is no such key.
+        ttl_ms: The TTL of the lease if this operation has granted it, or else 0.
+        timestamp_ms: The leader's clock, in Unix time.
+    """
+
+    items: list[TakenKey]
+    next: bytes | None
+    ttl_ms: int
+    timestamp_ms: int
+
+
 class LockQueueResult(ArrayResult, frozen=True):
     """A summary of a lock's queue.
 

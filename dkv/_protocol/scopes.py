@@ -52,11 +52,16 @@ def _needed_by_part(part: Operation | TxnCompare) -> Iterator[KeyAccess]:
         yield KeyAccess(part.key, part.key + b"\0" if part.end is None else part.end, write=False)
         return
     for argument, scope in SCOPES_BY_OPERATION[part.kind.name]:
-        is_unset_lock = scope is Scope.LOCK and type(part) is ops.Watch and not part.lock
-        if scope is not Scope.LEASE and not is_unset_lock:
+        if scope is not Scope.LEASE and not is_unset(part, argument, scope):
             is_only_read = type(part) is ops.Copy and scope is Scope.SOURCE and not part.move
             write = part.kind.route == "write" and not is_only_read
             yield KeyAccess(*key_range(part, argument, scope), write)
+
+
+def is_unset(op: Operation, argument: str, scope: Scope) -> bool:
+    """Return whether an argument is optional and empty, and so refers to no key."""
+    is_optional = type(op) is ops.Take or (type(op) is ops.Watch and scope is Scope.LOCK)
+    return is_optional and not getattr(op, argument)
 
 
 def key_range(op: Any, argument: str, scope: Scope) -> tuple[bytes, bytes]:

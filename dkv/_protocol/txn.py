@@ -25,6 +25,7 @@ from dkv._limits import (
     KIB,
     MAX_IMPLICIT_COPY_BYTES,
     MAX_IMPLICIT_DELETE_BYTES,
+    MAX_IMPLICIT_TAKE_BYTES,
     MAX_MESSAGE_BYTES,
     MAX_TXN_DEPTH,
     MAX_TXN_LIST_LENGTH,
@@ -71,6 +72,8 @@ TARGETS = {
     "mod_revision": Target(int),
     "lease": Target(int),
     "count": Target(int),  # The number of keys that exist in the range.
+    # 1 if a key exists in the range, or else 0. Only this sees the transaction's earlier writes.
+    "present": Target(int, level=7),
 }
 RELATIONS = {"=": Relation(eq), "!=": Relation(ne), "<": Relation(lt), ">": Relation(gt)}
 
@@ -146,11 +149,12 @@ class WriteFlags(Struct, frozen=True):
     Attributes:
         writes: It may change the store.
         needs_space: It may store a value, and is rejected while disk space is low.
-        reads: It contains a `get` or `list` operation.
+        reads: It contains a `get`, `list` or `take` operation.
         is_heavy: Even if it is small, it may visit thousands of keys or copy large values.
         revokes: It revokes a lease inside a transaction, which visits all keys of the lease. If the
             transaction then fails, the keys remain, so a client can cause that work repeatedly.
-        parts: The number of compares and operations in its transactions.
+        parts: The number of compares and operations in its transactions, and of the keys that they
+            may take.
         is_long: It exceeds the lowest --txn-ops-max, so a node may reject it.
         implicit_bytes: The most that it can store beyond the keys and values that it contains.
     """
@@ -183,6 +187,7 @@ def classify_txn(txn: TxnBody) -> WriteFlags:
     is_heavy = False
     revokes = False
     implicit_bytes = 0
+    take_limit = 0
     parts = list(txn.parts())
     for part in parts:
         if isinstance(part, TxnCompare):
@@ -196,8 +201,12 @@ def classify_txn(txn: TxnBody) -> WriteFlags:
             is_heavy |= type(part) is ops.DeleteRange or copies_values(part)
             revokes |= type(part) is ops.LeaseRevoke
             implicit_bytes = max(implicit_bytes, max_implicit_bytes(part))
+            if type(part) is ops.Take:
+                reads = True
+                take_limit = max(take_limit, part.limit)
+    count = len(parts) + take_limit
     return WriteFlags(
-        writes, needs_space, reads, is_heavy, revokes, len(parts), txn.is_long(), implicit_bytes
+        writes, needs_space, reads, is_heavy, revokes, count, txn.is_long(), implicit_bytes
     )
 
 
@@ -215,6 +224,8 @@ def max_implicit_bytes(op: Operation) -> int:
     """Return the most that an operation can store beyond the keys and values that it contains."""
     if copies_values(op):
         return MAX_IMPLICIT_COPY_BYTES
+    if type(op) is ops.Take:
+        return MAX_IMPLICIT_TAKE_BYTES
     return MAX_IMPLICIT_DELETE_BYTES if type(op) in (ops.DeleteRange, ops.LeaseRevoke) else 0
 
 

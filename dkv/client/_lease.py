@@ -255,17 +255,25 @@ class AsyncLease:
 
     async def _grant(self, *then: Do, when: Iterable[Compare] = ()) -> Outcome:
         """Grant the lease in one transaction with other operations, and begin to renew it."""
+        operations = [Do.lease_grant(self.id, self.ttl), *then]
+        return await self._transact(when, operations, (), lambda outcome: outcome.results[0])
+
+    async def _transact(
+        self,
+        when: Iterable[Compare],
+        then: Iterable[Do],
+        otherwise: Iterable[Do],
+        find_ttl: Callable[[Outcome], float],
+    ) -> Outcome:
         sent_at = self._driver.clock()
         try:
-            outcome = await self._kv.txn(
-                when, [Do.lease_grant(self.id, self.ttl), *then], timeout=self._grant_timeout
-            )
+            outcome = await self._kv.txn(when, then, otherwise, timeout=self._grant_timeout)
         except (asyncio.CancelledError, Uncertain):
             # A cleanup that overtook the grant would find nothing, and leave its keys for a TTL.
             self._barrier = self._driver.barrier
             raise
-        if outcome:
-            self.ttl = outcome.results[0]
+        if outcome and (ttl := find_ttl(outcome)):
+            self.ttl = ttl
             self._exists = True
             await self._start_renewing(sent_at)
         return outcome
@@ -409,8 +417,32 @@ class TxnLease(AsyncLease):
         """
         return await self._grant(*then, when=when)
 
+    async def transact(
+        self,
+        when: Iterable[Compare],
+        then: Iterable[Do],
+        otherwise: Iterable[Do] = (),
+        find_ttl: Callable[[Outcome], float] = lambda _outcome: 0,
+    ) -> Outcome:
+        """Run a transaction that attaches keys to the lease, and may grant it, as `take` does.
+
+        Args:
+            when: The conditions.
+            then: The operations to execute if they hold.
+            otherwise: The operations to execute if not.
+            find_ttl: Returns the TTL with which `then` has granted the lease, or else 0.
+
+        Returns:
+            The outcome.
+
+        Raises:
+            Rejected: Nothing was applied.
+            Uncertain: As for `grant`.
+        """
+        return await self._transact(when, then, otherwise, find_ttl)
+
     async def undo(self, when: Iterable[Compare], then: Iterable[Do]) -> Outcome:
-        """Run a transaction that cannot overtake a cancelled or uncertain `grant`.
+        """Run a transaction that cannot overtake a cancelled or uncertain `grant` or `transact`.
 
         Args:
             when: The conditions, which should check that the grant was applied.
@@ -433,6 +465,10 @@ class TxnLease(AsyncLease):
             yield
         finally:
             self._is_revoking = False
+
+    def start_revoke(self) -> None:
+        """Revoke the lease in the background. It expires instead if that fails."""
+        self._start_revoke()
 
     def mark_revoked(self) -> None:
         """Stop renewing the lease, because a transaction has revoked it."""

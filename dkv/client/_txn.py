@@ -27,8 +27,8 @@ from dkv._limits import (
     MS,
 )
 from dkv._protocol import ops
-from dkv._protocol.ranges import end_of_prefix
-from dkv._protocol.results import BranchResult, Item, TxnResult
+from dkv._protocol.ranges import end_of_prefix, sequential_key
+from dkv._protocol.results import BranchResult, Item, TakeResult, TxnResult
 from dkv._protocol.txn import TARGETS, TxnBody, TxnCompare, WriteFlags, classify_txn, pack_txn
 from dkv.client._engine import calls
 from dkv.client._engine.calls import OMITTED, CallSpec, HasId, Key, as_bytes, encode, lease_id
@@ -446,11 +446,13 @@ class Do:
         def parse(response: CallResult) -> Outcome:
             executed = BranchResult.from_wire(response.result)
             branch = then if executed.succeeded else otherwise
-            results = tuple(
-                step._parse(CallResult(result, response.revision, response.node))
-                for step, result in zip(branch, executed.results, strict=True)
-            )
-            return Outcome(executed.succeeded, results, response.revision)
+            results = []
+            change = response.first_change
+            for step, result in zip(branch, executed.results, strict=True):
+                part = CallResult(result, response.revision, response.node, change)
+                results.append(step._parse(part))
+                change += _count_changes(step._op, result)
+            return Outcome(executed.succeeded, tuple(results), response.revision)
 
         body = TxnBody(
             compares=tuple(part for condition in conditions for part in condition._parts()),
@@ -458,6 +460,79 @@ class Do:
             otherwise=tuple(step._op for step in otherwise),
         )
         return Do(body, parse)
+
+
+def take(op: ops.Take) -> Do:
+    """Wrap the protocol's `take` for a transaction.
+
+    Args:
+        op: The operation.
+
+    Returns:
+        An operation whose result is a `TakeResult`.
+    """
+    return Do(op, lambda response: TakeResult.from_wire(response.result))
+
+
+def put_sequential(prefix: bytes, value: bytes, suffix: bytes = b"") -> Do:
+    """Create a key as `Do.put` does with `sequential`, and find out its name.
+
+    Args:
+        prefix: What precedes the key's number.
+        value: The value.
+        suffix: What follows the number.
+
+    Returns:
+        An operation whose result is the new key.
+    """
+
+    def parse(response: CallResult) -> bytes:
+        return sequential_key(prefix, response.revision, response.first_change, suffix)
+
+    return Do(ops.Put(prefix, value, sequential=True, suffix=suffix), parse)
+
+
+def map_result(operation: Do, function: Callable[[Any], Any]) -> Do:
+    """Change what an operation contributes to `Outcome.results`.
+
+    Args:
+        operation: The operation.
+        function: Converts its result.
+
+    Returns:
+        The same operation, with the converted result.
+    """
+    return Do(operation._op, lambda response: function(operation._parse(response)))
+
+
+def if_present(key: bytes, *, is_prefix: bool = False) -> _Target:
+    """Compare whether a key exists after the transaction's earlier writes (feature level 7).
+
+    Args:
+        key: The key.
+        is_prefix: Ask whether any key starts with `key`.
+
+    Returns:
+        A property to compare with 0 or 1.
+    """
+    return _prefix_target("present", key) if is_prefix else _Target("present", key)
+
+
+def _count_changes(op: ops.Operation | TxnBody, result: Any) -> int:
+    """Return the number of keys that a part of a transaction has changed, given its raw result."""
+    match op:
+        case ops.Put() | ops.Add():
+            return 1
+        case ops.Delete() | ops.DeleteRange() | ops.LeaseRevoke():
+            return int(result)
+        case ops.Copy():
+            return int(result) * (2 if op.move else 1)
+        case ops.Take():
+            return len(result[0])
+        case TxnBody():
+            succeeded, results, *_others = result
+            return sum(map(_count_changes, op.then if succeeded else op.otherwise, results))
+    return 0
 
 
 def _parse_deleted(response: CallResult) -> Deleted:

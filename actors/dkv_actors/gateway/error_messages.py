@@ -23,10 +23,11 @@ from dkv_actors.core.messages.payloads import Caller
 _EXPLANATIONS: dict[Code, dict[type[Operation], str]] = {
     Code.INVALID: {
         ops.Copy: "source and destination prefixes must not overlap",
+        ops.Take: "`take` is only allowed in a transaction",
         ops.Txn: (
             "transaction contains conflicting operations: it must not change a key twice, write a "
             "key that it also deletes or copies, attach a key to a lease that it revokes, or use "
-            "conflicting put options"
+            "conflicting put options or overlapping prefixes"
         ),
         **dict.fromkeys(
             get_args(AccessChange),

@@ -79,11 +79,13 @@ class CallResult(Struct, frozen=True):
         result: The operation's raw result, as docs/protocol.md describes it.
         revision: The store's revision when the node responded.
         node: The node's name.
+        first_change: For a part of a transaction, the number of changes that precede it.
     """
 
     result: Any
     revision: int
     node: str
+    first_change: int = 0
 
 
 # Receives either the result or the error of a call.

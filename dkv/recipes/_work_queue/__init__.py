@@ -6,16 +6,24 @@
     async with await queue.claim() as job:
         await send_email(job.text)
 
-A job's key stays in place until the job is acknowledged. A worker claims it by creating a second
-key with a lease, so the job becomes available again by itself if the worker dies.
+A job's key stays in place until the job is acknowledged. A worker claims it by letting the cluster
+create a second key with a lease, so the job becomes available again by itself if the worker dies.
 
     keys           the layout of a queue's keys
-    queue          adding jobs, and waiting for the next ones
-    claimer        choosing which jobs to claim, and how many at once
-    search         finding and reading the available jobs
-    claim          claiming, releasing and moving a job; counting its crashes
+    queue          the methods of producers and workers
+    producer       the operation that adds a job
+    cancel         removing a job by its id
+    taker          asking the cluster for jobs
+    idle           waiting until there may be some
+    clock          the time by which jobs are due
+    feature_level  failing clearly on a cluster that is too old
+    claim          starting, releasing and moving a job; counting its crashes
+    claim_lease    the lease that a worker's claims share
     retry_policy   backoff, and the limit on attempts
+    dead_letters   what workers record about a dead letter
     job            what applications do with a claimed job
+    ack_outcome    settling an acknowledgement whose response was lost
     worker         calling a handler for each job, in the background
+    exchange       acknowledging a worker's jobs and taking the next ones in one write
     blocking       the classes for `Client`
 """

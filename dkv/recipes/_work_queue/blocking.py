@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import Callable
+from datetime import datetime
 from functools import partial
 from typing import Any, Self, overload
 
@@ -20,7 +21,8 @@ from dkv.recipes._blocking import (
 from dkv.recipes._work_queue.claim import Claim
 from dkv.recipes._work_queue.job import AsyncJob, BaseJob
 from dkv.recipes._work_queue.queue import AsyncWorkQueue
-from dkv.recipes._work_queue.worker import AsyncWorker, JobSource
+from dkv.recipes._work_queue.taker import Taker
+from dkv.recipes._work_queue.worker import AsyncWorker
 
 
 class Job(BaseJob):
@@ -66,15 +68,15 @@ class Job(BaseJob):
         self._background.run(self._inner.ack, *operations)
 
     def retry(self, delay: float | None = None) -> None:
-        """Count this attempt as failed, and move the job to the back of the queue with a delay.
+        """Count this attempt as failed, and let the job wait for its next one.
 
         After `max_attempts` failures, the job moves to the dead-letter queue instead. This does
         nothing if the claim has ended. If the move is rejected, the job stays claimed for the
         delay. If its outcome is unknown, the job may count as `interrupted`.
 
         Args:
-            delay: Seconds before the job can be claimed again. The cluster raises any delay but 0
-                to at least 2. Default: the queue's exponential backoff.
+            delay: Seconds before the job can be claimed again. Default: the queue's exponential
+                backoff.
 
         Raises:
             Invalid: `delay` is out of range.
@@ -111,13 +113,13 @@ class _ThreadWorker(AsyncWorker):
     def __init__(
         self,
         background: BackgroundRunner,
-        queue: JobSource,
+        taker: Taker,
         handler: Callable[[Any], Any],
         concurrency: int,
         shutdown_timeout: float,
     ) -> None:
         require_plain_function(handler)
-        super().__init__(background.kv, queue, handler, concurrency, shutdown_timeout)
+        super().__init__(taker, handler, concurrency, shutdown_timeout)
         self._background = background
         self._function: Callable[[Job], object] = handler
         self._threads = ThreadStarter(background)
@@ -205,32 +207,74 @@ class WorkQueue:
         """The queue of jobs that have failed `max_attempts` times. It retries its jobs forever."""
         return self._inner._open_dead_letters(partial(WorkQueue, self._kv))
 
-    def put(self, value: Key, *, timeout: float | None = None) -> str:
+    def put(
+        self,
+        value: Key,
+        *,
+        delay: float | None = None,
+        at: datetime | None = None,
+        unique: Key | None = None,
+        timeout: float | None = None,
+    ) -> str:
         """Add a job to the back of the queue. The client's own retries never add it twice.
 
         Args:
             value: The job's value. Text is encoded as UTF-8.
+            delay: Seconds before the job may run, by this host's clock.
+            at: The time from which it may run, with a time zone.
+            unique: A name for the job. While a job with this name is waiting, delayed or running,
+                nothing is added, and the result is that job's id.
             timeout: Seconds for which to retry during an outage. Default: the client's timeout.
 
         Returns:
             The job's id.
 
         Raises:
+            Invalid: An argument is out of range, or the job is delayed or unique and the cluster is
+                below feature level 7.
             Rejected: The job was not added.
             Uncertain: The job may have been added, so calling `put` again may add it twice.
         """
-        return self._background.run(partial(self._inner.put, value, timeout=timeout))
+        put = partial(self._inner.put, value, delay=delay, at=at, unique=unique, timeout=timeout)
+        return self._background.run(put)
 
-    def put_operation(self, value: Key) -> Do:
+    def put_operation(
+        self,
+        value: Key,
+        *,
+        delay: float | None = None,
+        at: datetime | None = None,
+        unique: Key | None = None,
+    ) -> Do:
         """Build an operation that adds a job atomically with other writes.
 
         Args:
             value: The job's value. Text is encoded as UTF-8.
+            delay: As for `put`. It counts from this call.
+            at: As for `put`.
+            unique: As for `put`. A duplicate does not fail the transaction.
 
         Returns:
-            An operation for `Client.txn` or `Job.ack`.
+            An operation for `Client.txn` or `Job.ack`. Its result is the job's id.
+
+        Raises:
+            Invalid: An argument is out of range.
         """
-        return self._inner.put_operation(value)
+        return self._inner.put_operation(value, delay=delay, at=at, unique=unique)
+
+    def cancel(self, job_id: str) -> bool:
+        """Remove a job that is waiting or delayed. Once it has been retried, this scans all keys.
+
+        Args:
+            job_id: The id that `put` returned.
+
+        Returns:
+            True if the job was removed, and will not start. False if it is running or gone.
+
+        Raises:
+            Uncertain: The job may have been removed.
+        """
+        return self._background.run(self._inner.cancel, job_id)
 
     def count(self) -> int:
         """Count the jobs that have not been acknowledged.
@@ -258,7 +302,7 @@ class WorkQueue:
 
         Raises:
             Unavailable: The timeout expired while requests were failing.
-            Invalid: `timeout` is negative.
+            Invalid: `timeout` is negative, or the cluster is below feature level 7.
         """
         claimed: AsyncJob | None = None
 
@@ -299,7 +343,7 @@ class WorkQueue:
             Invalid: `concurrency` or `shutdown_timeout` is out of range.
         """
         background = self._background
-        source = self._inner._as_source()
+        taker = self._inner._taker
         return Worker(
-            background, _ThreadWorker(background, source, handler, concurrency, shutdown_timeout)
+            background, _ThreadWorker(background, taker, handler, concurrency, shutdown_timeout)
         )

@@ -1,49 +1,64 @@
 """`Claim`: a worker's exclusive hold on a job, and the count of the job's crashes."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
-from itertools import compress
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from dkv import _timers, lowlevel
 from dkv._host.process_identity import current_process
 from dkv.client import AsyncClient, Compare, Do, If, Rejected, RequestError
-from dkv.lowlevel import AllOf
+from dkv.lowlevel import AllOf, TakenKey
 from dkv.recipes._base import TRANSIENT_ERRORS, RetryPause, logger
-from dkv.recipes._work_queue.keys import JobKeys
+from dkv.recipes._work_queue import dead_letters
+from dkv.recipes._work_queue.claim_lease import BRIEF_WAIT_S, ClaimLease, start_cleanup
+from dkv.recipes._work_queue.clock import QueueClock
+from dkv.recipes._work_queue.dead_letters import Reason
+from dkv.recipes._work_queue.keys import JobKeys, QueueKeys
 from dkv.recipes._work_queue.retry_policy import RetryPolicy
-from dkv.recipes._work_queue.search import AvailableJob
 
-_DELAYED = b"waiting for a retry"
-# Both are a count of 0, also to workers of 1.0.0, which read anything but digits as 0.
-_FIRST_CLAIM = b"0000"
-_SECOND_CLAIM = b"+000"
-# If a claim is lost, the cluster is probably unreachable, so its release is not worth a long wait.
-_LOST_RELEASE_TIMEOUT_S = 0.5
+# Values of the attempts key. Both count as 0 crashes. Only workers before 2.0 write the first.
+_INTERRUPTED_ONCE = b"0000"
+_SUSPECT = b"+000"
+_MAX_COUNT_DIGITS = 9
 # A rejection may persist, so the job waits even if its queue has no retry delay.
 _MIN_DELAY_AFTER_REJECTION_S = 2.0
 
 
+class QueueContext(NamedTuple):
+    """What the claims of one queue object share."""
+
+    kv: AsyncClient
+    keys: QueueKeys
+    ttl: float
+    policy: RetryPolicy
+    clock: QueueClock
+
+
 class Claim:
-    """One claim of a job, with its own lease.
+    """One claim of a job.
 
-    A worker that dies cannot record that, so it records the attempt beforehand. Invariants:
+    A worker that dies cannot record that, so the keys must show it. Invariants:
 
-    - The first claim creates the job's attempts key. An acknowledgement or a move deletes that key,
-      and a release restores its previous state. So a claim finds it only after an *interruption*.
-    - The key holds the number of crashes to count if the current claim is interrupted. It starts at
-      0, because the cause may be another job, an outage, or a copy of the queue. Only
-      `start_attempt` raises it, which a worker calls once the job is its only one.
-    - The second claim only changes how that 0 is spelled, so that the third finds a *suspect*.
-    - Every write after the first is conditional on the claim's key having this lease.
-    - Every way of ending the claim revokes its lease, even if the caller is cancelled. If a move
-      is rejected, that happens only after the job's delay.
+    - The claim's key outlasts its lease. An acknowledgement or a move deletes that key, and a
+      release restores its previous state. So a claim finds it only after an *interruption*.
+    - Before an interrupted job runs again, it gets an attempts key, so that the next claim finds a
+      *suspect*.
+    - That key holds the number of crashes to count if the current claim is interrupted. It starts
+      at 0, because the cause may be another job, an outage, or a copy of the queue. Only a
+      suspect's `start_attempt` raises it, which a worker calls once the job is its only one.
+    - Every write is conditional on `held`.
+    - Every way of ending the claim takes its key off the lease, even if the caller is cancelled.
+      If a move is rejected, that happens only after the job's delay.
 
     Args:
-        kv: The client.
-        job: The job, as it was read.
-        ttl: The lease's time to live, in seconds.
-        policy: What happens to the job if it fails.
+        context: The queue.
+        lease: The lease of the claim's key.
+        job: The job, with the value of its attempts key as the note.
+        revision: The revision that has taken it.
 
     Attributes:
         keys: The job's keys.
@@ -52,26 +67,43 @@ class Claim:
         was_interrupted: Whether an earlier claim at this position was interrupted.
         is_suspect: Whether that happened more than once, so that the next time counts as a failure.
         crashes: How many of those interruptions count as failures.
+        failure: Why this attempt has failed, if it has.
+        lost: Set when the lease is lost.
         has_ended: Whether the job has been acknowledged, failed, released or interrupted.
+        is_acknowledged: Whether it is known to have been acknowledged.
+        may_be_acknowledged: Whether an acknowledgement was sent without a definite response.
         is_cancelled: Set by a worker when it cancels the handler. However that then ends, the job
             has neither finished nor failed.
     """
 
-    def __init__(self, kv: AsyncClient, job: AvailableJob, ttl: float, policy: RetryPolicy) -> None:
-        self.policy = policy
-        self.keys = job.keys
-        self.lease = lowlevel.txn_lease(kv, ttl, on_lost=lambda _lease: self._report_loss())
-        self.revision = 0
+    def __init__(
+        self, context: QueueContext, lease: ClaimLease, job: TakenKey, revision: int
+    ) -> None:
+        keys = context.keys.find_job(job.key)
+        assert keys
+        count = job.note
+        self.keys = keys
+        self.policy = context.policy
+        self.lease = lease.lease
+        self.revision = revision
         self.value = job.value
-        self.was_interrupted = job.attempts is not None
-        self.is_suspect = self.was_interrupted and job.attempts != _FIRST_CLAIM
-        self.crashes = int(job.attempts) if job.attempts and job.attempts.isdigit() else 0
+        self.was_interrupted = job.was_abandoned or count is not None
+        self.is_suspect = count not in (None, _INTERRUPTED_ONCE)
+        self.crashes = int(count[:_MAX_COUNT_DIGITS]) if count and count.isdigit() else 0
+        self.failure = Reason(dead_letters.RETRY_CALLED)
+        self.lost = lowlevel.AsyncLossEvent()
         self.has_ended = False
+        self.is_acknowledged = False
+        self.may_be_acknowledged = False
         self.is_cancelled = False
-        self._kv = kv
-        self._candidate = job
+        self._kv = context.kv
+        self._clock = context.clock
+        self._claim_lease = lease
+        self._taken = job
+        self._has_counted = False
         self._on_lost: list[Callable[[], object]] = []
         self._owner_process = current_process()
+        lease.add(keys.claim, self._report_loss)
 
     @property
     def is_inherited(self) -> bool:
@@ -91,48 +123,38 @@ class Claim:
     @property
     def remaining(self) -> float:
         """Seconds for which the claim is guaranteed not to expire, or 0 if it has ended."""
-        return 0.0 if self.has_ended else self.lease.remaining
+        return 0.0 if self.has_ended or self.lost.is_set() else self.lease.remaining
 
     @property
     def held(self) -> Compare:
         """A condition that is true until the claim ends. Raises `LeaseLost` in a forked child."""
         if self.is_inherited:
             self.lease.check()
-        # After a rollback of the cluster, another claim can have this revision, but not this lease.
-        return AllOf(If.mod_revision(self.keys.claim) == self.revision, self._has_lease)
+        return AllOf(If.mod_revision(self.keys.claim) == self.revision, self.has_lease)
 
     @property
-    def _has_lease(self) -> Compare:
+    def has_lease(self) -> Compare:
+        """The part of `held` that a rollback needs, after which a revision can be used again."""
         return If.lease(self.keys.claim) == self.lease.id
 
     def observe_loss(self, callback: Callable[[], object]) -> None:
         """Call a function in the event loop when the lease is lost."""
-        if self.lease.lost.is_set():
+        if self.lost.is_set():
             callback()
         else:
             self._on_lost.append(callback)
 
-    async def acquire(self) -> None:
-        """Claim the job, or end the claim if the job has changed. Call it through `acquire_all`."""
-        writes = [Do.put(self.keys.claim, lowlevel.default_lock_value(self._kv), lease=self.lease)]
-        if not self.is_suspect:
-            count = _SECOND_CLAIM if self.was_interrupted else _FIRST_CLAIM
-            writes.append(Do.put(self.keys.attempts, count))
-        try:
-            outcome = await self.lease.grant(self._candidate.is_unchanged, writes)
-        except Rejected:
-            self.has_ended = True
-            raise
-        self.revision = outcome.store_revision
-        self.has_ended = not outcome
-
     async def start_attempt(self) -> bool:
-        """Prepare to run the job. Return False, and end the claim, if it has expired meanwhile."""
+        """Prepare to run the job. Return False, and end the claim, if it may not run after all."""
         try:
-            if self.is_suspect:
-                # If this fails, the job merely gets one more attempt.
-                with suppress(RequestError):
-                    await self._kv.txn([self.held], [self._put_crashes(self.crashes + 1)])
+            if self.is_exhausted:
+                # The last failure's own reason is already stored, unless that was a crash.
+                reason = Reason(dead_letters.INTERRUPTED) if self.crashes else None
+                await self._move_to_dead_letters(self.failures, reason)
+            elif self.was_interrupted:
+                await self._count_in_advance()
+        except RequestError as error:
+            logger.warning("cannot start %s: %s", self.keys.description, error)
         except asyncio.CancelledError:
             await self.release()
             raise
@@ -141,38 +163,49 @@ class Claim:
         await self.release()
         return False
 
-    async def move_to_back(self, failures: int, delay: float) -> None:
-        """Move the job to the back of its queue, with a failure count and a delay in seconds."""
-        target = self.keys.moved_to(self.keys.queue, self.revision, failures)
-        operations = []
-        if delay:
-            # The delay is a claim that nobody renews, so it does not depend on any client's clock.
-            lease = self._kv.lease(delay).id
-            operations = [Do.lease_grant(lease, delay), Do.put(target.claim, _DELAYED, lease=lease)]
-        try:
-            await self._move(target, *operations)
-        except Rejected as error:
-            logger.warning(
-                "cannot move %s, so it stays claimed until its retry: %s",
-                self.keys.description,
-                error,
-            )
-            self.has_ended = True
-            # If the client closes, now or during the delay, the claim expires instead.
-            with suppress(Rejected):
-                lowlevel.create_task(self._kv, self._move_later(target, delay))
+    def build_removal(self) -> list[Do]:
+        """Return the operations of an acknowledgement, except that of `JobKeys.name`.
 
-    async def move_to_dead_letters(self, failures: int) -> None:
-        """Move the job to the dead-letter queue, or to the back if that is rejected."""
-        queue = self.policy.dead_letter_queue
-        move = f"{self.keys.description} to dead-letter queue {queue.name!r}"
-        try:
-            if await self._move(self.keys.moved_to(queue, self.revision, failures=0)):
-                logger.error("moved %s: attempt %d failed or was interrupted", move, failures)
-        except Rejected as error:
-            logger.error("cannot move %s, and will try again later: %s", move, error)
-            delay = max(self.policy.delay_after(failures), _MIN_DELAY_AFTER_REJECTION_S)
-            await self.move_to_back(failures, delay)
+        Only they delete the claim's key right after the job's (see `ack_outcome.py`).
+        """
+        keys = self.keys
+        removal = [Do.delete(keys.job), Do(lowlevel.ops.Delete(keys.claim, self.revision))]
+        if self.was_interrupted:
+            removal.append(Do.delete(keys.attempts))
+        if reason := keys.reason:
+            removal.append(Do.delete(reason))
+        return removal
+
+    def acknowledging(self) -> AbstractContextManager[None]:
+        """Enclose the calls of `send_ack`, which may revoke the lease, until one has an outcome."""
+        return self.lease.revoking() if self._claim_lease.has_last_claim else nullcontext()
+
+    async def send_ack(self, operations: Iterable[Do]) -> bool:
+        """Remove the job in one transaction with other writes. Return whether it was held."""
+        name = self.keys.name
+        removal = self.build_removal()
+        if ends_lease := self._claim_lease.has_last_claim:
+            removal.append(Do.lease_revoke(self.lease))
+        # The name is freed first, so that the operations can put a successor under it.
+        then = [*([Do.delete(name)] if name else ()), *operations, Do.txn(then=removal)]
+        outcome = await self._kv.txn([self.held], then)
+        if outcome and ends_lease:
+            self._claim_lease.mark_revoked()
+        return bool(outcome)
+
+    def mark_acknowledged(self) -> None:
+        """End the claim after an acknowledgement."""
+        self.is_acknowledged = True
+        self._leave()
+
+    async def fail(self, delay: float) -> None:
+        """Count this attempt as failed, and move the job. It waits for `delay` seconds."""
+        failures = self.failures + 1
+        if self.policy.is_exhausted(failures):
+            reason = replace(self.failure, host=lowlevel.default_lock_value(self._kv))
+            await self._move_to_dead_letters(failures, reason)
+        else:
+            await self._move_to_back(failures, delay)
 
     async def release(self) -> None:
         """End the claim as if it had not been made. In an outage, continue in the background."""
@@ -180,109 +213,152 @@ class Claim:
 
     def start_release(self) -> asyncio.Task[None]:
         """End a claim of this process, and undo it in the background."""
-        lowlevel.claim_loop(self._kv)
-        self.has_ended = True
-        try:
-            return lowlevel.create_task(self._kv, self._undo())
-        except Rejected:
-            # A client that is closing accepts no new tasks, but still sends requests.
-            return asyncio.create_task(self._undo())
-
-    def mark_acknowledged(self) -> None:
-        """End the claim after an acknowledgement, which has revoked its lease."""
-        self.has_ended = True
-        self.lease.mark_revoked()
+        return self._start_ending(self._build_undo())
 
     async def revoke(self) -> None:
-        """End the claim. Unless the job was moved, this is an interruption."""
-        if not self.has_ended:
+        """End the claim as the end of its lease would, which is an interruption."""
+        if not self.has_ended and not self.is_inherited:
+            timeout = self._kv.timeout if self.remaining else BRIEF_WAIT_S
+            ending = self._start_ending([Do.put(self.keys.claim, b"")])
+            await _timers.wait([ending], timeout=timeout)
+
+    async def _count_in_advance(self) -> None:
+        """Record what it means if this attempt is interrupted too. Otherwise it gets one more."""
+        keys = self.keys
+        self._has_counted = True
+        if self.is_suspect:
+            # The width is fixed, because a value cannot grow at the storage quota.
+            count = Do.put(keys.attempts, b"%04d" % (self.crashes + 1))
+            with suppress(RequestError):
+                await self._kv.txn([self.held], [count])
+            return
+        # Writing the claim again admits the new key to the quota's margin.
+        holder = lowlevel.default_lock_value(self._kv)
+        writes = [Do.put(keys.claim, holder, lease=self.lease), Do.put(keys.attempts, _SUSPECT)]
+        with suppress(Rejected), self._claim_lease.request():
+            try:
+                outcome = await self.lease.transact([self.held], writes)
+            except Rejected:
+                raise
+            except BaseException:
+                self._leave()  # Its revision is not known, so the lease has to release it.
+                raise
+            if outcome:
+                self.revision = outcome.store_revision
+            else:
+                self._leave(is_clean=False)
+
+    async def _move_to_back(self, failures: int, delay: float) -> None:
+        at_back = self.keys.at_back(self.revision, failures)
+        due_ms = self._clock.now_ms() + round(delay * 1_000)
+        try:
+            await self._move(self.keys.delayed_until(due_ms, failures) if delay else at_back)
+        except Rejected as error:
+            logger.warning(
+                "cannot move %s, so it stays claimed until its retry: %s",
+                self.keys.description,
+                error,
+            )
             self.has_ended = True
-            await self.lease.revoke()
+            # If the client closes, now or during the delay, it revokes the lease instead.
+            with suppress(Rejected):
+                lowlevel.create_task(self._kv, self._move_later(at_back, delay))
 
-    def _put_crashes(self, count: int) -> Do:
-        # The width is fixed, because a value cannot grow at the storage quota.
-        return Do.put(self.keys.attempts, b"%04d" % count)
+    async def _move_to_dead_letters(self, failures: int, reason: Reason | None) -> None:
+        """Move the job to the dead-letter queue, or to the back if that is rejected."""
+        keys = self.keys
+        queue = self.policy.dead_letter_queue
+        letter = keys.as_dead_letter(queue, self.revision, failures)
+        move = f"{keys.description} to dead-letter queue {queue.name!r}"
+        await dead_letters.register_queue(self._kv, keys.queue, queue)
+        if reason:
+            reason = replace(reason, time_ms=self._clock.now_ms())
+            await dead_letters.record_reason(self._kv, self.held, letter, reason)
+        try:
+            if await self._move(letter):
+                logger.error("moved %s: attempt %d failed or was interrupted", move, failures)
+        except Rejected as error:
+            logger.error("cannot move %s, and will try again later: %s", move, error)
+            delay = max(self.policy.delay_after(failures), _MIN_DELAY_AFTER_REJECTION_S)
+            await self._move_to_back(failures, delay)
 
-    async def _move(self, target: JobKeys, *operations: Do) -> bool:
+    async def _move(self, target: JobKeys) -> bool:
         """Return whether the job was moved. This ends the claim, unless it raises `Rejected`."""
         keys = self.keys
-        deletes = [Do.delete(key) for key in (keys.job, keys.claim, keys.attempts)]
+        deletes = [Do.delete(key) for key in (keys.claim, keys.job, keys.attempts)]
+        leaving = [Do.delete(key) for key in (keys.name, keys.reason) if key]
+        put = [Do.put(target.job, self.value), *(() if target.queue is keys.queue else leaving)]
         # A job that an operator has deleted must not come back.
-        put = Do.txn([If.exists(keys.job)], [Do.put(target.job, self.value), *operations])
+        move = Do.txn([If.exists(keys.job)], put, leaving)
         try:
-            outcome = await self._kv.txn([self.held], [put, *deletes])
+            outcome = await self._kv.txn([self.held], [move, *deletes])
         except (Exception, asyncio.CancelledError) as error:
             if not isinstance(error, Rejected):
                 await self.revoke()
             raise
-        await self.revoke()
+        self._leave(is_clean=bool(outcome))
         return bool(outcome and outcome.results[0])
 
     async def _move_later(self, target: JobKeys, delay: float) -> None:
-        """Hold the claim for the delay, after which the move needs no lease and no space."""
+        """Hold the claim for the delay, and then try again."""
         await _timers.sleep(max(delay, _MIN_DELAY_AFTER_REJECTION_S))
         try:
             await self._move(target)
         except RequestError as error:
             logger.warning("cannot record the failure of %s: %s", self.keys.description, error)
-            await self._undo()
-        else:
-            await self.lease.revoke()
+            await self._end(self._build_undo())
 
-    async def _undo(self) -> None:
-        """Restore the attempts key, and revoke the lease.
+    def _build_undo(self) -> list[Do]:
+        keys = self.keys
+        taken = self._taken
+        undo = [Do.put(keys.claim, b"") if taken.was_abandoned else Do.delete(keys.claim)]
+        if self._has_counted:
+            count = taken.note
+            undo.append(Do.delete(keys.attempts) if count is None else Do.put(keys.attempts, count))
+        return undo
+
+    def _start_ending(self, operations: list[Do]) -> asyncio.Task[None]:
+        lowlevel.claim_loop(self._kv)
+        self.has_ended = True
+        return start_cleanup(self._kv, partial(self._end, operations))
+
+    async def _end(self, operations: list[Do]) -> None:
+        """Take the claim's key off the lease.
 
         Leases do not expire while the cluster is down. So this retries even if the lease counts as
         lost, and the outage does not count against the job.
         """
-        keys = self.keys
-        previous = self._candidate.attempts
-        undo = Do.delete(keys.attempts) if previous is None else Do.put(keys.attempts, previous)
-        pause = RetryPause(self._kv, f"release {keys.description}")
+        pause = RetryPause(self._kv, f"release {self.keys.description}")
+        outcome = None
         try:
-            while True:
+            while outcome is None:
                 try:
-                    await self.lease.undo([self._has_lease], [undo, Do.delete(keys.claim)])
+                    outcome = await self._kv.txn([self.held], operations)
                 except TRANSIENT_ERRORS as error:
                     await pause.after(error)
-                else:
-                    pause.record_success()
-                    return
+            pause.record_success()
         except RequestError as error:
-            logger.warning("cannot record the release of %s: %s", keys.description, error)
+            logger.warning("cannot record the release of %s: %s", self.keys.description, error)
         finally:
-            await self.lease.revoke()
+            self._leave(is_clean=bool(outcome))
+
+    def _leave(self, *, is_clean: bool = True) -> None:
+        """Give up the lease. Unless `is_clean`, the key may still be on it, maybe renamed."""
+        self.has_ended = True
+        if not is_clean:
+            self._claim_lease.close()
+        self._claim_lease.remove(self.keys.claim, self._report_loss)
 
     def _report_loss(self) -> None:
-        for callback in self._on_lost:
-            callback()
-
-
-async def acquire_all(kv: AsyncClient, claims: Sequence[Claim]) -> list[Claim]:
-    """Make several claims at once, and return those that have succeeded.
-
-    Each is a transaction of its own. It thus has its own fencing token, and the limits on
-    transactions and at the quota apply to it alone. The client sends them in one message.
-
-    Raises:
-        RequestError: No claim has succeeded, and a request has failed.
-    """
-    try:
-        errors = await asyncio.gather(*map(Claim.acquire, claims), return_exceptions=True)
-        # An uncertain or cancelled request may have made its claim.
-        await release_all(kv, compress(claims, errors))
-    except asyncio.CancelledError:
-        await release_all(kv, claims)
-        raise
-    acquired = [claim for claim in claims if not claim.has_ended]
-    if not acquired and (error := next(filter(None, errors), None)):
-        raise error
-    return acquired
+        if not self.has_ended:
+            self.lost.set()
+            for callback in self._on_lost:
+                callback()
 
 
 async def release_all(kv: AsyncClient, claims: Iterable[Claim]) -> None:
     """Release several claims at once. That continues in an outage, or if this is cancelled."""
     if claims := [claim for claim in claims if not claim.has_ended and not claim.is_inherited]:
         are_held = all(claim.remaining for claim in claims)
-        timeout = kv.timeout if are_held else _LOST_RELEASE_TIMEOUT_S
+        timeout = kv.timeout if are_held else BRIEF_WAIT_S
         await _timers.wait([claim.start_release() for claim in claims], timeout=timeout)

@@ -1,9 +1,4 @@
-"""`AsyncJob`: a claimed job, and the three ways to end the claim.
-
-An acknowledgement is the only write that revokes the claim's lease and deletes the attempts key in
-one revision. If the response is lost, the history of the two keys therefore shows whether this
-worker finished the job, or another one that claimed it later.
-"""
+"""`AsyncJob`: a claimed job, and the three ways to end the claim."""
 
 import asyncio
 import inspect
@@ -26,7 +21,9 @@ from dkv.client import (
     Uncertain,
 )
 from dkv.recipes._base import TRANSIENT_ERRORS, RetryPause, logger, to_text
+from dkv.recipes._work_queue.ack_outcome import read_outcome
 from dkv.recipes._work_queue.claim import Claim
+from dkv.recipes._work_queue.dead_letters import describe_failure
 from dkv.recipes._work_queue.retry_policy import check_delay
 
 _TRACKED_METHODS = ("ack", "retry", "release")
@@ -91,7 +88,7 @@ class BaseJob:
 
     @property
     def token(self) -> int:
-        """The claim's fencing token. Every later claim has a higher one."""
+        """The fencing token. Later claims have higher ones; jobs claimed together share one."""
         return self._claim.revision
 
     @property
@@ -114,11 +111,8 @@ class AsyncJob(BaseJob):
 
     def __init__(self, client: AsyncClient, claim: Claim) -> None:
         super().__init__(claim)
-        self.lost = claim.lease.lost
+        self.lost = claim.lost
         self._kv = client
-        self._is_acknowledged = False
-        # Whether an acknowledgement was sent without a definite response.
-        self._may_be_acknowledged = False
         self._ack_operations: Sequence[Do] = ()
         # A concurrent `ack` would mistake the first one's success for the loss of the claim.
         self._ack_lock = asyncio.Lock()
@@ -152,45 +146,45 @@ class AsyncJob(BaseJob):
                 "to pass a list, write ack(*operations)"
             )
         lowlevel.claim_loop(self._kv)
+        claim = self._claim
         try:
             async with self._ack_lock:
-                if self._is_acknowledged:
+                if claim.is_acknowledged:
                     return
                 # The claim can outlast an outage. Other operations would then remove the job
                 # without the writes whose outcome the caller is asking about.
-                if not self._may_be_acknowledged:
+                if not claim.may_be_acknowledged:
                     self._ack_operations = operations
-                with self._claim.lease.revoking():
-                    self._is_acknowledged = await self._ack_with_retries(self._ack_operations)
+                with claim.acknowledging():
+                    if await self._ack_with_retries(self._ack_operations):
+                        claim.mark_acknowledged()
+                        return
         except (Uncertain, asyncio.CancelledError):
             await self.release()
             raise
-        if not self._is_acknowledged:
-            reason = self._describe_loss()
-            await self.release()
-            raise LeaseLost(
-                f"cannot acknowledge {self._description}: {reason}; "
-                "leave the job to the next worker"
-            )
-        self._claim.mark_acknowledged()
+        reason = self._describe_loss()
+        await self.release()
+        raise LeaseLost(
+            f"cannot acknowledge {self._description}: {reason}; leave the job to the next worker"
+        )
 
     async def retry(self, delay: float | None = None) -> None:
-        """Count this attempt as failed, and move the job to the back of the queue with a delay.
+        """Count this attempt as failed, and let the job wait for its next one.
 
         After `max_attempts` failures, the job moves to the dead-letter queue instead. This does
         nothing if the claim has ended. If the move is rejected, the job stays claimed for the
         delay. If its outcome is unknown, the job may count as `interrupted`.
 
         Args:
-            delay: Seconds before the job can be claimed again. The cluster raises any delay but 0
-                to at least 2. Default: the queue's exponential backoff.
+            delay: Seconds before the job can be claimed again. Default: the queue's exponential
+                backoff.
 
         Raises:
             Invalid: `delay` is out of range.
         """
         if delay is None:
             delay = self._claim.policy.delay_after(self.attempt)
-        check_delay(self._kv, "delay", delay)
+        check_delay("delay", delay)
         if self._claim.is_inherited:
             return
         lowlevel.claim_loop(self._kv)
@@ -198,10 +192,7 @@ class AsyncJob(BaseJob):
             await self.release()
             return
         try:
-            if self._claim.policy.is_exhausted(self.attempt):
-                await self._claim.move_to_dead_letters(self.attempt)
-            else:
-                await self._claim.move_to_back(self.attempt, delay)
+            await self._claim.fail(delay)
         except RequestError as error:
             logger.warning("cannot record the failure of %s: %s", self._description, error)
 
@@ -218,6 +209,7 @@ class AsyncJob(BaseJob):
 
     async def __aexit__(self, _type: object, error: BaseException | None, _trace: object) -> None:
         if isinstance(error, Exception):
+            self._claim.failure = describe_failure(error)
             await self.retry()
         elif error is not None and not is_orderly_stop(error):
             # The job may be the cause, and if it were released, it could end processes forever. But
@@ -231,6 +223,13 @@ class AsyncJob(BaseJob):
                 await self._unfinished_calls[0]()
         elif not self._claim.has_ended and not self._claim.is_inherited:
             await self._finish()
+
+    @property
+    def _is_left_to_its_block(self) -> bool:
+        """Whether the end of the block would only call `ack`, without operations."""
+        claim = self._claim
+        is_plain = not self._unfinished_calls and not self._has_failed_call
+        return is_plain and not claim.is_cancelled and claim.remaining > 0
 
     async def _finish(self) -> None:
         """End a claim that has outlasted its block."""
@@ -259,8 +258,9 @@ class AsyncJob(BaseJob):
             async def run() -> None:
                 try:
                     await method(*args, **kwargs)
-                except Exception:
+                except Exception as error:
                     self._has_failed_call = True
+                    self._claim.failure = describe_failure(error)
                     raise
                 finally:
                     if run in self._unfinished_calls:
@@ -273,22 +273,23 @@ class AsyncJob(BaseJob):
 
     async def _ack_with_retries(self, operations: Sequence[Do]) -> bool:
         """Return whether this claim has acknowledged the job, or raise `Uncertain`."""
+        claim = self._claim
         pause = RetryPause(self._kv, f"acknowledge {self._description}")
-        while self.remaining or self._may_be_acknowledged:
+        while self.remaining or claim.may_be_acknowledged:
             try:
                 if await self._send_ack(operations):
                     pause.record_success()
                     return True
                 # The claim has ended, so no earlier request can still be applied after this read.
-                was_acknowledged = self._may_be_acknowledged and await self._read_outcome()
+                was_acknowledged = claim.may_be_acknowledged and await read_outcome(self._kv, claim)
             except TRANSIENT_ERRORS as error:
-                if self._may_be_acknowledged and not self.remaining:
+                if claim.may_be_acknowledged and not self.remaining:
                     raise self._unknown_outcome() from error
                 await pause.after(error)
                 continue
             except RequestError as error:
                 # The rejection of a retry says nothing about the request before it.
-                if self._may_be_acknowledged:
+                if claim.may_be_acknowledged:
                     raise self._unknown_outcome() from error
                 raise
             if was_acknowledged is None:
@@ -297,49 +298,18 @@ class AsyncJob(BaseJob):
         return False
 
     async def _send_ack(self, operations: Sequence[Do]) -> bool:
-        keys = self._claim.keys
-        then = [
-            *operations,
-            Do.delete(keys.job),
-            Do.delete(keys.attempts),
-            Do.lease_revoke(self._claim.lease),
-        ]
         try:
-            return bool(await self._kv.txn([self.held], then))
+            return await self._claim.send_ack(operations)
         except (Uncertain, asyncio.CancelledError):
-            self._may_be_acknowledged = True
+            self._claim.may_be_acknowledged = True
             raise
         except Unavailable:
             raise
         except Rejected:
             # An earlier request's outcome is known once the claim has ended, whatever this one's.
-            if self._may_be_acknowledged and not await self._kv.txn([self.held]):
+            if self._claim.may_be_acknowledged and not await self._kv.txn([self.held]):
                 return False
             raise
-
-    async def _read_outcome(self) -> bool | None:
-        """Return whether this claim acknowledged the job, or None if the history cannot tell."""
-        keys = self._claim.keys
-        end = 0
-        async for event in self._kv.history(keys.claim, consistency="linearizable"):
-            if event.lease != self._claim.lease.id:
-                end = event.mod_revision
-            elif event.kind == "delete":
-                return await self._was_deleted_at(keys.attempts, event.mod_revision)
-            else:
-                # The key did not end with its lease. A release does that and keeps the job. But so
-                # does an acknowledgement whose own operations delete the queue.
-                return False if await self._was_deleted_at(keys.job, end) is False else None
-        return None
-
-    async def _was_deleted_at(self, key: bytes, revision: int) -> bool | None:
-        """Return whether a revision deleted a key, or None if it was gone or that is unknown."""
-        async for event in self._kv.history(key, consistency="linearizable"):
-            if event.mod_revision <= revision and event.kind == "put":
-                return False
-            if event.mod_revision <= revision:
-                return True if event.mod_revision == revision else None
-        return None
 
     def _describe_loss(self) -> str:
         try:

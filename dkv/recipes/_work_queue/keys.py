@@ -1,28 +1,66 @@
 """The keys of a work queue.
 
-    NAME/.jobs/POSITION      the job's value
-    NAME/.claims/POSITION    exists, with a lease, while the job is claimed or waits for a retry
-    NAME/.attempts/POSITION  exists while the job is claimed, or was interrupted (see `Claim`)
-    NAME/.workers/LEASE      the lock on which idle workers wait
+A job's value is in one of three *lanes*. Workers before dkv 2.0 know only the first.
 
-A position starts with a revision in hexadecimal, so key order is queue order. A job's id is its
-first position, which the cluster assigns (see `sequential` in `Do.put`). It ends in a random
-suffix, because jobs that are imported from another cluster may have the same revisions.
+    NAME/.jobs/POSITION       a plain job, or a dead letter in its dead-letter queue
+    NAME/.queued/POSITION     a unique job, or a retry without a delay; merged with the first lane
+    NAME/.delayed/POSITION    a job that waits for its due time
 
-A retry moves the job to the position REVISION.FAILURES-retry-ID. If each failed job kept its
-counter's key instead, a backlog could double in size, which the quota's margin does not allow.
+    NAME/.claims/POSITION     with a lease, the job is running; without, it was interrupted
+    NAME/.attempts/POSITION   how often it was interrupted (see `Claim`)
+    NAME/.names/HASH/NUMBER   reserves a unique job's name
+    NAME/.reasons/ID          in a dead-letter queue, why the job has failed
+    NAME/.dead-letters/HASH   the name of a dead-letter queue other than the default
+    NAME/.pause               an operator's pause
+    NAME/.idle/LEASE          the lock on which idle workers wait
+
+A job's id is its first position: [DUE-]REVISION-CHANGE-TAG, with hexadecimal numbers. DUE is the
+Unix time in milliseconds of a delayed job. The cluster assigns the next two (see `sequential` in
+`Do.put`), so key order is queue order. TAG is random, because jobs from another cluster may have
+the same revisions. For a unique job, it is "u" and the hash of its name instead.
+
+A job that moves gets the position ORDER.COUNT-retry-ID. ORDER is a revision or a due time, and
+COUNT the number of failures. If each failed job had a key for that number, or one that leads from
+its id to its position, a backlog could double in size, which the quota's margin does not allow. For
+a dead letter, COUNT is ATTEMPTSxORIGIN, and counts as 0. ORIGIN is the hash of the job's queue, or
+empty in that queue's default dead-letter queue.
 """
 
-from dkv.client import Code, Event, Invalid
+import re
+from base64 import b32encode
+from hashlib import sha256
+
+from dkv.client import Code, Invalid
 from dkv.recipes._base import Key, name_prefix, to_bytes, to_text
 
 _RETRY_SEPARATOR = b"-retry-"
-# A key has at most 4,096 bytes. This leaves room for the longest: the attempts key of a retry.
+# A key has at most 4,096 bytes. This leaves room for the longest: a dead letter's attempts key.
 _MAX_NAME_BYTES = 4_000
+_MAX_SHOWN_ATTEMPTS = 9_999
+_ORIGIN_LENGTH = 6
+MAX_DUE_MS = 16**11 - 1
+_DUE = re.compile(rb"([0-9a-f]{11})[-.]")
+_UNIQUE_ID = re.compile(rb"((?:[0-9a-f]{11}-)?[0-9a-f]{16})-([0-9a-f]{3})-u([a-z2-7]{16})")
+
+
+def hash_name(name: Key) -> bytes:
+    """Return 16 characters that stand for a name of any length."""
+    return b32encode(sha256(to_bytes(name)).digest()[:10]).lower()
+
+
+def encode_due(due_ms: int) -> bytes:
+    """Return the start of the positions that are due at a Unix time."""
+    return b"%011x" % due_ms
+
+
+def parse_due(position: bytes) -> int | None:
+    """Return the due time of a position in the lane of delayed jobs, or None for any other."""
+    match = _DUE.match(position)
+    return int(match[1], 16) if match else None
 
 
 class QueueKeys:
-    """The key prefixes of the queue `name`."""
+    """The keys and key prefixes of the queue `name`."""
 
     def __init__(self, name: Key) -> None:
         prefix = name_prefix(name)
@@ -35,9 +73,26 @@ class QueueKeys:
             )
         self.all = prefix + b"."
         self.jobs = prefix + b".jobs/"
+        self.queued = prefix + b".queued/"
+        self.delayed = prefix + b".delayed/"
+        self.lanes = (self.jobs, self.queued, self.delayed)
         self.claims = prefix + b".claims/"
         self.attempts = prefix + b".attempts/"
-        self.workers = prefix + b".workers"
+        self.names = prefix + b".names/"
+        self.reasons = prefix + b".reasons/"
+        self.dead_letter_names = prefix + b".dead-letters/"
+        self.pause = prefix + b".pause"
+        self.idle_lock = prefix + b".idle"
+
+    @property
+    def default_dead_letter_name(self) -> str:
+        """The name of the dead-letter queue, unless the workers choose another."""
+        return f"{self.name}/dead-letters"
+
+    @property
+    def origin(self) -> bytes:
+        """What marks this queue's jobs in a dead-letter queue that others may share."""
+        return hash_name(self.name)[:_ORIGIN_LENGTH]
 
     def check_length(self) -> None:
         """Raise `Invalid` if the name is so long that a job could be added, but not finished."""
@@ -51,7 +106,7 @@ class QueueKeys:
 
     def dead_letters(self, name: Key | None) -> "QueueKeys":
         """Return the keys of this queue's dead-letter queue. None selects the default name."""
-        keys = QueueKeys(f"{self.name}/dead-letters" if name is None else name)
+        keys = QueueKeys(self.default_dead_letter_name if name is None else name)
         if keys.name == self.name:
             raise Invalid(
                 Code.BAD_REQUEST,
@@ -60,30 +115,102 @@ class QueueKeys:
             )
         return keys
 
-    def may_offer_job(self, event: Event) -> bool:
-        """Return whether a change may have made a job available."""
-        if event.key.startswith(self.claims):
-            return event.kind != "put" or not event.lease
-        return event.kind == "put" and event.key.startswith(self.jobs)
+    def find_job(self, key: bytes) -> "JobKeys | None":
+        """Return the keys of the job whose value `key` holds, or None if it is in no lane."""
+        for lane in self.lanes:
+            if key.startswith(lane):
+                return JobKeys(self, lane, key[len(lane) :])
+        return None
+
+    def first_keys(self, job_id: bytes) -> "JobKeys":
+        """Return the keys that a job has until it moves."""
+        if parse_due(job_id) is not None:
+            return JobKeys(self, self.delayed, job_id)
+        return JobKeys(self, self.queued if _UNIQUE_ID.fullmatch(job_id) else self.jobs, job_id)
+
+    def find_named_id(self, name_key: bytes) -> bytes:
+        """Return the id of the job that holds a key under `names`. See `JobKeys.name`."""
+        name_hash, _slash, number = name_key.removeprefix(self.names).partition(b"/")
+        return b"%b%03x-u%b" % (number[:-3], int(number[-3:], 16) + 1, name_hash)
 
 
 class JobKeys:
-    """The keys of the job at one position of a queue."""
+    """The keys of the job at one position of a queue.
 
-    def __init__(self, queue: QueueKeys, position: bytes) -> None:
+    Attributes:
+        queue: The queue's keys.
+        position: The end of the next three keys.
+        job: The key of the job's value.
+        claim: The key of its claim.
+        attempts: The key that counts its interruptions.
+        id: The job's id.
+        earlier_failures: How often it failed before it came to this position.
+    """
+
+    def __init__(self, queue: QueueKeys, lane: bytes, position: bytes) -> None:
         self.queue = queue
-        retry, _separator, self.id = position.rpartition(_RETRY_SEPARATOR)
-        count = retry.partition(b".")[2]
-        self.earlier_failures = int(count) if count.isdigit() else 0
-        self.job = queue.jobs + position
+        self.position = position
+        self.job = lane + position
         self.claim = queue.claims + position
         self.attempts = queue.attempts + position
+        move, _separator, self.id = position.rpartition(_RETRY_SEPARATOR)
+        self._count = move.partition(b".")[2]
+        self.earlier_failures = int(self._count) if self._count.isdigit() else 0
 
     @property
     def description(self) -> str:
         """Names the job in log and error messages."""
         return f"job {to_text(self.id)} of queue {self.queue.name!r}"
 
-    def moved_to(self, queue: QueueKeys, revision: int, failures: int) -> "JobKeys":
-        """Return the same job's keys in a queue, behind all jobs added up to `revision`."""
-        return JobKeys(queue, b"%016x.%d%b%b" % (revision, failures, _RETRY_SEPARATOR, self.id))
+    @property
+    def due_ms(self) -> int | None:
+        """The Unix time from which a delayed job may run, or None for any other job."""
+        return parse_due(self.position) if self.job.startswith(self.queue.delayed) else None
+
+    @property
+    def name(self) -> bytes | None:
+        """The key that reserves a unique job's name, or None for any other job.
+
+        `put` writes it as the change before the job, so each follows from the other. No two jobs
+        share this key, so one transaction can free a name and reserve it again.
+        """
+        if not (match := _UNIQUE_ID.fullmatch(self.id)):
+            return None
+        start, change, name_hash = match.groups()
+        return b"%b%b/%b-%03x" % (self.queue.names, name_hash, start, int(change, 16) - 1)
+
+    @property
+    def reason(self) -> bytes | None:
+        """The key that may hold a dead letter's reason, or None if this is no dead letter."""
+        # The dead-letter queue's own workers may have retried it since.
+        return self.queue.reasons + self.id if self._count else None
+
+    @property
+    def dead_attempts(self) -> int | None:
+        """How often a dead letter was attempted in its queue, or None if that is not known."""
+        attempts, separator, _origin = self._count.partition(b"x")
+        return int(attempts) if separator and attempts.isdigit() else None
+
+    @property
+    def dead_origin(self) -> bytes:
+        """`QueueKeys.origin` of the queue that a dead letter comes from, or empty if unmarked."""
+        return self._count.partition(b"x")[2]
+
+    def at_back(self, revision: int, failures: int) -> "JobKeys":
+        """Return the same job's keys behind all jobs that were added up to `revision`."""
+        return self._moved(self.queue, self.queue.queued, b"%016x.%d" % (revision, failures))
+
+    def delayed_until(self, due_ms: int, failures: int) -> "JobKeys":
+        """Return the same job's keys among the delayed jobs."""
+        start = b"%b.%d" % (encode_due(due_ms), failures)
+        return self._moved(self.queue, self.queue.delayed, start)
+
+    def as_dead_letter(self, queue: QueueKeys, revision: int, attempts: int) -> "JobKeys":
+        """Return the same job's keys at the back of a dead-letter queue."""
+        is_default = queue.name == self.queue.default_dead_letter_name
+        origin = b"" if is_default else self.queue.origin
+        start = b"%016x.%dx%b" % (revision, min(attempts, _MAX_SHOWN_ATTEMPTS), origin)
+        return self._moved(queue, queue.jobs, start)
+
+    def _moved(self, queue: QueueKeys, lane: bytes, start: bytes) -> "JobKeys":
+        return JobKeys(queue, lane, start + _RETRY_SEPARATOR + self.id)

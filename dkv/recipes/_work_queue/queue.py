@@ -1,19 +1,14 @@
-"""`AsyncWorkQueue`: adds jobs, and claims the oldest available ones.
-
-A worker that finds no job waits for a lock. Only the lock's holder watches the queue, so a new job
-does not wake every idle worker (the herd effect; Hunt et al., "ZooKeeper", §2.4). The lock only
-saves work: it is the claim's transaction that gives each job to one worker at a time.
-"""
+"""`AsyncWorkQueue`: the methods of producers and workers."""
 
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from typing import TypeVar, overload
 
 from dkv import _timers
-from dkv.client import AsyncClient, Compacted, Do, Unavailable
+from dkv.client import AsyncClient, Do, Unavailable
 from dkv.recipes._base import (
     TRANSIENT_ERRORS,
     Key,
@@ -23,12 +18,18 @@ from dkv.recipes._base import (
     require_async_client,
     to_bytes,
 )
-from dkv.recipes._work_queue.claim import Claim, release_all
-from dkv.recipes._work_queue.claimer import Claimer, FreeSlots
+from dkv.recipes._work_queue.cancel import cancel_job
+from dkv.recipes._work_queue.claim import Claim, QueueContext, release_all
+from dkv.recipes._work_queue.claim_lease import LeaseSource
+from dkv.recipes._work_queue.clock import QueueClock
+from dkv.recipes._work_queue.feature_level import explain_level
+from dkv.recipes._work_queue.idle import take_in_turn, time_left
 from dkv.recipes._work_queue.job import AsyncJob
 from dkv.recipes._work_queue.keys import QueueKeys
+from dkv.recipes._work_queue.producer import build_put, find_due_ms, put_plain
 from dkv.recipes._work_queue.retry_policy import RetryPolicy, check_delay
-from dkv.recipes._work_queue.worker import AsyncWorker, JobSource
+from dkv.recipes._work_queue.taker import Batch, Taker
+from dkv.recipes._work_queue.worker import AsyncWorker
 
 _QueueT = TypeVar("_QueueT")
 
@@ -66,8 +67,8 @@ class AsyncWorkQueue:
         kv.lease(ttl)  # This validates the TTL without a request.
         if max_attempts is not None:
             check_count("max_attempts", max_attempts)
-        check_delay(kv, "retry_delay", retry_delay)
-        check_delay(kv, "max_retry_delay", max_retry_delay)
+        check_delay("retry_delay", retry_delay)
+        check_delay("max_retry_delay", max_retry_delay)
         self._kv = kv
         self._keys = QueueKeys(name)
         self._ttl = ttl
@@ -75,7 +76,9 @@ class AsyncWorkQueue:
             max_attempts, retry_delay, max_retry_delay, self._keys.dead_letters(dead_letter_queue)
         )
         self._pause = RetryPause(kv, f"claim a job from queue {self.name!r}")
-        self._claimer = Claimer(kv, self._keys, ttl, self._policy)
+        clock = QueueClock(kv, self.name)
+        self._taker = Taker(QueueContext(kv, self._keys, ttl, self._policy, clock))
+        self._leases = LeaseSource(kv, self._keys, ttl, reuses=False)
         self._keys.check_length()
         if max_attempts is not None:
             self._policy.dead_letter_queue.check_length()
@@ -90,35 +93,79 @@ class AsyncWorkQueue:
         """The queue of jobs that have failed `max_attempts` times. It retries its jobs forever."""
         return self._open_dead_letters(partial(AsyncWorkQueue, self._kv))
 
-    async def put(self, value: Key, *, timeout: float | None = None) -> str:
+    async def put(
+        self,
+        value: Key,
+        *,
+        delay: float | None = None,
+        at: datetime | None = None,
+        unique: Key | None = None,
+        timeout: float | None = None,
+    ) -> str:
         """Add a job to the back of the queue. The client's own retries never add it twice.
 
         Args:
             value: The job's value. Text is encoded as UTF-8.
+            delay: Seconds before the job may run, by this host's clock.
+            at: The time from which it may run, with a time zone.
+            unique: A name for the job. While a job with this name is waiting, delayed or running,
+                nothing is added, and the result is that job's id.
             timeout: Seconds for which to retry during an outage. Default: the client's timeout.
 
         Returns:
             The job's id.
 
         Raises:
+            Invalid: An argument is out of range, or the job is delayed or unique and the cluster is
+                below feature level 7.
             Rejected: The job was not added.
             Uncertain: The job may have been added, so calling `put` again may add it twice.
         """
-        suffix = self._random_suffix()
-        outcome = await self._kv.txn(then=[self._build_put(value, suffix)], timeout=timeout)
-        # This is the sequence number of a revision's first change (docs/protocol.md).
-        return f"{outcome.store_revision:016x}-000{suffix}"
+        if delay is None and at is None and unique is None:
+            return await put_plain(self._kv, self._keys, to_bytes(value), timeout)
+        operation = self.put_operation(value, delay=delay, at=at, unique=unique)
+        with explain_level(f"add a delayed or unique job to queue {self.name!r}"):
+            outcome = await self._kv.txn(then=[operation], timeout=timeout)
+        return str(outcome.results[0])
 
-    def put_operation(self, value: Key) -> Do:
+    def put_operation(
+        self,
+        value: Key,
+        *,
+        delay: float | None = None,
+        at: datetime | None = None,
+        unique: Key | None = None,
+    ) -> Do:
         """Build an operation that adds a job atomically with other writes.
 
         Args:
             value: The job's value. Text is encoded as UTF-8.
+            delay: As for `put`. It counts from this call.
+            at: As for `put`.
+            unique: As for `put`. A duplicate does not fail the transaction.
 
         Returns:
-            An operation for `AsyncClient.txn` or `AsyncJob.ack`.
+            An operation for `AsyncClient.txn` or `AsyncJob.ack`. Its result is the job's id.
+
+        Raises:
+            Invalid: An argument is out of range.
         """
-        return self._build_put(value, self._random_suffix())
+        due_ms = find_due_ms(self._kv, delay, at)
+        return build_put(self._kv, self._keys, to_bytes(value), due_ms, unique)
+
+    async def cancel(self, job_id: str) -> bool:
+        """Remove a job that is waiting or delayed. Once it has been retried, this scans all keys.
+
+        Args:
+            job_id: The id that `put` returned.
+
+        Returns:
+            True if the job was removed, and will not start. False if it is running or gone.
+
+        Raises:
+            Uncertain: The job may have been removed.
+        """
+        return await cancel_job(self._kv, self._keys, to_bytes(job_id))
 
     async def count(self) -> int:
         """Count the jobs that have not been acknowledged.
@@ -126,7 +173,8 @@ class AsyncWorkQueue:
         Returns:
             The number of waiting, claimed and delayed jobs, without dead letters.
         """
-        return await self._kv.count(self._keys.jobs)
+        counts = [Do.list(lane, count_only=True) for lane in self._keys.lanes]
+        return sum(page.count for page in (await self._kv.txn(then=counts)).results)
 
     @overload
     async def claim(self, timeout: None = None) -> AsyncJob: ...
@@ -146,13 +194,12 @@ class AsyncWorkQueue:
 
         Raises:
             Unavailable: The timeout expired while requests were failing.
-            Invalid: `timeout` is negative.
+            Invalid: `timeout` is negative, or the cluster is below feature level 7.
         """
         seconds = math.inf if timeout is None else timeout
         check_seconds("timeout", seconds)
         deadline = _timers.now() + seconds
-        while claims := await self._reserve(lambda: 1, deadline):
-            (claim,) = claims
+        while claim := await self._reserve(deadline):
             if await claim.start_attempt():
                 return AsyncJob(self._kv, claim)
         return None
@@ -181,7 +228,7 @@ class AsyncWorkQueue:
         Raises:
             Invalid: `concurrency` or `shutdown_timeout` is out of range.
         """
-        return AsyncWorker(self._kv, self._as_source(), handler, concurrency, shutdown_timeout)
+        return AsyncWorker(self._taker, handler, concurrency, shutdown_timeout)
 
     def _open_dead_letters(self, open_queue: Callable[..., _QueueT]) -> _QueueT:
         return open_queue(
@@ -192,75 +239,31 @@ class AsyncWorkQueue:
             max_retry_delay=self._policy.max_retry_delay,
         )
 
-    def _as_source(self) -> JobSource:
-        return JobSource(self.name, self.count, self._reserve, self._pause)
+    async def _reserve(self, deadline: float) -> Claim | None:
+        """Claim a job, or none at the deadline. It is up to the caller to start the attempt."""
+        claims: list[Claim] = []
 
-    def _build_put(self, value: Key, suffix: str) -> Do:
-        return Do.put(self._keys.jobs, to_bytes(value), sequential=True, suffix=suffix)
+        async def take() -> Batch:
+            batch = await self._taker.take(self._leases, 1)
+            claims.extend(batch.claims)
+            self._pause.record_success()
+            return batch
 
-    def _random_suffix(self) -> str:
-        # Lease ids come from the client's random generator, which simulations can seed.
-        return f"-{self._kv.lease().id % 2**48:012x}"
-
-    async def _reserve(self, free_slots: FreeSlots, deadline: float = math.inf) -> list[Claim]:
-        """Claim jobs, or none at the deadline. It is up to the caller to start their attempts."""
         while True:
             try:
-                claims = await self._claim_before(free_slots, deadline)
-            except Compacted as error:
-                self._pause.record_failure(error)
+                await take()
+                while not claims and time_left(deadline) != 0:
+                    await take_in_turn(self._taker, take, lambda: not claims, deadline)
+                    if not claims and time_left(deadline) == 0:
+                        await take()  # The lock's holder may be dead.
             except TRANSIENT_ERRORS as error:
-                if _time_left(deadline) == 0:
+                if time_left(deadline) == 0:
                     # Even after an uncertain request, the caller certainly holds no claim.
                     message = f"cannot claim a job from queue {self.name!r}: {error}"
                     raise Unavailable(error.code, message) from error
                 await self._pause.after(error)
+            except asyncio.CancelledError:
+                await release_all(self._kv, claims)
+                raise
             else:
-                self._pause.record_success()
-                return claims
-
-    async def _claim_before(self, free_slots: FreeSlots, deadline: float) -> list[Claim]:
-        while True:
-            claims, _revision = await self._claimer.claim_available(free_slots)
-            if claims or _time_left(deadline) == 0:
-                return claims
-            if claims := await self._claim_in_turn(free_slots, deadline):
-                return claims
-
-    async def _claim_in_turn(self, free_slots: FreeSlots, deadline: float) -> list[Claim]:
-        """Wait behind the other idle workers, and then for a job."""
-        lock = self._kv.lock(self._keys.workers, ttl=self._ttl)
-        if (permit := await lock.acquire(_time_left(deadline))) is None:
-            return []
-        claims = []
-        try:
-            try:
-                claims = await self._wait_and_claim(free_slots, deadline)
-            finally:
-                await permit.release()
-        except asyncio.CancelledError:
-            await release_all(self._kv, claims)
-            raise
-        return claims
-
-    async def _wait_and_claim(self, free_slots: FreeSlots, deadline: float) -> list[Claim]:
-        while _time_left(deadline) != 0:
-            claims, revision = await self._claimer.claim_available(free_slots)
-            if claims:
-                return claims
-            await self._wait_for_change(revision, deadline)
-        return []
-
-    async def _wait_for_change(self, revision: int, deadline: float) -> None:
-        """Return when a job may have become available since `revision`, or at the deadline."""
-        with suppress(Compacted):
-            async with self._kv.watch(prefix=self._keys.all, revision=revision + 1) as watch:
-                self._pause.record_success()
-                while events := await watch.batch(_time_left(deadline)):
-                    if any(self._keys.may_offer_job(event) for event in events):
-                        return
-
-
-def _time_left(deadline: float) -> float | None:
-    """Return the seconds until a time from `_timers.now`, or None if it is infinite."""
-    return None if deadline == math.inf else max(deadline - _timers.now(), 0)
+                return claims[0] if claims else None

@@ -2,11 +2,12 @@
 
 from typing import NamedTuple
 
-from dkv.client import AsyncClient, Invalid
+from dkv.client import Code, Invalid
 from dkv.recipes._base import check_seconds
 from dkv.recipes._work_queue.keys import QueueKeys
 
 _MAX_DOUBLINGS = 64  # Keeps the delay within the range of a float.
+_MAX_DELAY_S = 9e9
 
 
 class RetryPolicy(NamedTuple):
@@ -27,11 +28,8 @@ class RetryPolicy(NamedTuple):
         return max(min(doubled, self.max_retry_delay), self.retry_delay)
 
 
-def check_delay(kv: AsyncClient, name: str, seconds: float) -> None:
-    """Raise `Invalid` unless an argument is 0, or can be the TTL of a lease."""
+def check_delay(name: str, seconds: float) -> None:
+    """Raise `Invalid` unless an argument is a number of seconds for which a retry can wait."""
     check_seconds(name, seconds)
-    if seconds:
-        try:
-            kv.lease(seconds)  # This validates the TTL without a request.
-        except Invalid as error:
-            raise Invalid(error.code, f"`{name}` is out of range: {error}") from None
+    if seconds > _MAX_DELAY_S:
+        raise Invalid(Code.BAD_REQUEST, f"`{name}` is {seconds!r}; pass at most 9e9 seconds")

@@ -12,13 +12,13 @@ jobs are eventually separated too.
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
-from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from dkv import _timers, lowlevel
 from dkv._failures import is_failure
-from dkv.client import AsyncClient, Code, Denied, DkvError, Rejected
+from dkv.client import Code, Denied, DkvError, Do, Rejected
 from dkv.recipes._base import (
+    TRANSIENT_ERRORS,
     AsyncBackgroundRecipe,
     LoggedFailure,
     RetryPause,
@@ -29,10 +29,17 @@ from dkv.recipes._base import (
     logger,
     to_exc_info,
 )
-from dkv.recipes._work_queue.claim import Claim, release_all
-from dkv.recipes._work_queue.claimer import FreeSlots
+from dkv.recipes._work_queue.claim import Claim
+from dkv.recipes._work_queue.claim_lease import BRIEF_WAIT_S, LeaseSource
+from dkv.recipes._work_queue.dead_letters import describe_failure, register_queue
+from dkv.recipes._work_queue.exchange import Exchange
+from dkv.recipes._work_queue.feature_level import explain_level, require_level
+from dkv.recipes._work_queue.idle import take_in_turn
 from dkv.recipes._work_queue.job import AsyncJob, is_tracked_call
+from dkv.recipes._work_queue.taker import Batch, Taker
 
+# Unlike a call of `claim`, a worker also outlasts these, which only an operator can cure.
+_CURABLE_CODES = (Code.LEASE_LIMIT_EXCEEDED, Code.UNSUPPORTED)
 _ISOLATION_TIMEOUT_S = 60.0
 _MAX_ISOLATION_DOUBLINGS = 10
 # The workers of an event loop die together, so they take turns with their suspects.
@@ -41,91 +48,156 @@ _isolation_locks: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] =
 )
 
 
-class JobSource(NamedTuple):
-    """The parts of an `AsyncWorkQueue` that a worker uses."""
-
-    name: str
-    count_jobs: Callable[[], Awaitable[int]]
-    reserve: Callable[[FreeSlots], Awaitable[list[Claim]]]
-    pause: RetryPause
-
-
 class AsyncWorker(AsyncBackgroundRecipe):
     """The asynchronous version of `Worker`, returned by `AsyncWorkQueue.worker`."""
 
     def __init__(
         self,
-        client: AsyncClient,
-        queue: JobSource,
+        taker: Taker,
         handler: Callable[[AsyncJob], Awaitable[object]],
         concurrency: int,
         shutdown_timeout: float,
     ) -> None:
-        super().__init__(client, f"worker of queue {queue.name!r}")
+        super().__init__(taker.context.kv, f"worker of queue {taker.context.keys.name!r}")
         if not callable(handler):
             raise TypeError("`handler` is not callable; pass a function that takes a job")
         check_count("concurrency", concurrency)
         check_seconds("shutdown_timeout", shutdown_timeout)
-        self._queue = queue
+        self._taker = taker
         self._handler = handler
         self._concurrency = concurrency
         self._shutdown_timeout = shutdown_timeout
+
+    def _reset(self) -> None:
+        """Set up one run. A forked child must not wait for the jobs of its parent."""
+        kv, keys, ttl, _policy, _clock = self._taker.context
+        self._leases = LeaseSource(kv, keys, ttl, reuses=True)
+        self._exchange = Exchange(
+            self._taker, self._leases, self._concurrency, self._is_claiming, self._replace_jobs
+        )
         self._jobs: dict[asyncio.Task[None], Claim] = {}
+        # The jobs that occupy a slot. An acknowledged job's task may still have to finish.
+        self._slots: set[Claim] = set()
+        self._releases: set[asyncio.Task[None]] = set()
+        self._has_free_slot = asyncio.Event()
+        # Whether the queue had no job for the slot that has become free last.
+        self._is_drained = False
+        self._is_stopping = False
+        self._suspect: Claim | None = None
 
     async def _run(self) -> None:
-        self._jobs = {}  # A forked child must not wait for the jobs of its parent.
+        self._reset()
+        kv, keys, _ttl, policy, _clock = self._taker.context
         if not self._is_ready:
-            # Let `start` fail if the cluster is unreachable, or the client may not read the queue.
-            await self._queue.count_jobs()
-            self._set_ready()
+            # Let `start` fail if the cluster is unreachable or too old, or the queue is forbidden.
+            with explain_level(f"start the {self._description}"):
+                await kv.txn([require_level(keys.jobs)], [Do.list(keys.jobs, count_only=True)])
+        if policy.max_attempts is not None:
+            await register_queue(kv, keys, policy.dead_letter_queue)
+        self._set_ready()
+        self._pause = RetryPause(kv, f"claim a job from queue {keys.name!r}")
         try:
             while True:
-                for claim in await self._reserve():
-                    task = self._start_job(claim)
-                    # A suspect is always claimed alone.
-                    if claim.is_suspect and self._concurrency > 1:
-                        await self._pause_claiming(claim, task)
                 while not self._count_free_slots():
-                    await asyncio.wait(self._jobs, return_when=asyncio.FIRST_COMPLETED)
+                    self._has_free_slot.clear()
+                    await self._has_free_slot.wait()
+                await self._fill_slots()
         finally:
+            self._is_stopping = True
             await self._finish_jobs()
 
+    def _is_claiming(self) -> bool:
+        return not self._is_stopping and not self._suspect
+
     def _count_free_slots(self) -> int:
-        return self._concurrency - len(self._jobs)
+        return self._concurrency - len(self._slots) if self._is_claiming() else 0
 
-    async def _reserve(self) -> list[Claim]:
-        while True:
-            try:
-                return await self._queue.reserve(self._count_free_slots)
-            except Rejected as error:
-                # Unlike a call of `claim`, a worker also outlasts what only an operator can cure.
-                if not isinstance(error, Denied) and error.code is not Code.LEASE_LIMIT_EXCEEDED:
-                    raise
-                await self._queue.pause.after(error)
+    async def _fill_slots(self) -> None:
+        try:
+            if self._is_drained:
+                await take_in_turn(self._taker, self._take, self._count_free_slots)
+            else:
+                await self._take()
+        except (*TRANSIENT_ERRORS, Rejected) as error:
+            if (
+                not isinstance(error, (*TRANSIENT_ERRORS, Denied))
+                and error.code not in _CURABLE_CODES
+            ):
+                raise
+            self._is_drained = False
+            await self._pause.after(error)
 
-    def _start_job(self, claim: Claim) -> asyncio.Task[None]:
-        if claim.is_suspect:
-            task = lowlevel.create_task(self._kv, self._process_alone(claim, list(self._jobs)))
-        else:
-            if claim.was_interrupted:
-                logger.warning("%s was interrupted, and will run again", claim.keys.description)
-            task = lowlevel.create_task(self._kv, self._process(claim))
+    async def _take(self) -> Batch:
+        batch = await self._taker.take(self._leases, self._count_free_slots())
+        self._pause.record_success()
+        self._replace_jobs([], batch)
+        return batch
+
+    def _replace_jobs(self, finished: list[Claim], batch: Batch | None) -> None:
+        self._slots.difference_update(finished)
+        self._is_drained = batch is not None and not batch.has_more
+        for claim in batch.claims if batch else ():
+            if self._count_free_slots():
+                self._start_job(claim)
+            else:
+                self._release(claim)
+        if self._count_free_slots():
+            self._has_free_slot.set()
+
+    def _start_job(self, claim: Claim) -> None:
+        is_alone = claim.is_suspect and not claim.is_exhausted
+        work = self._process_alone(claim, list(self._jobs)) if is_alone else self._process(claim)
+        try:
+            task = lowlevel.create_task(self._kv, work)
+        except Rejected:  # The client is closing.
+            self._release(claim)
+            return
+        if is_alone:
+            self._suspect = claim
+        elif claim.was_interrupted and not claim.is_exhausted:
+            logger.warning("%s was interrupted, and will run again", claim.keys.description)
         self._jobs[task] = claim
-        task.add_done_callback(self._jobs.pop)
-        return task
+        self._slots.add(claim)
+        task.add_done_callback(self._end_job)
 
-    async def _pause_claiming(self, claim: Claim, task: asyncio.Task[None]) -> None:
-        # The job may spend one timeout waiting for its turn.
-        await _timers.wait([task], timeout=2 * _isolation_timeout(claim))
-        if not task.done():
+    def _end_job(self, task: asyncio.Task[None]) -> None:
+        claim = self._jobs.pop(task)
+        # A task that was cancelled before it started the attempt has not released its job.
+        if not claim.has_ended and not claim.is_inherited:
+            self._release(claim)
+        if claim in self._slots or claim is self._suspect:
+            self._slots.discard(claim)
+            self._resume_claiming(claim)
+
+    def _resume_claiming(self, claim: Claim) -> None:
+        if claim is self._suspect:
+            self._suspect = None
+        self._is_drained = False
+        self._has_free_slot.set()
+
+    def _release(self, claim: Claim) -> None:
+        release = claim.start_release()
+        self._releases.add(release)
+        release.add_done_callback(self._releases.discard)
+
+    def _end_isolation(self, claim: Claim) -> None:
+        if self._concurrency > 1:
             logger.warning(
                 "%s is taking too long, and no longer runs alone", claim.keys.description
             )
+        self._resume_claiming(claim)
 
     async def _process_alone(self, claim: Claim, earlier_tasks: list[asyncio.Task[None]]) -> None:
         logger.warning("%s was interrupted again, and will run alone", claim.keys.description)
         lock = _isolation_locks.setdefault(asyncio.get_running_loop(), asyncio.Lock())
         async with AsyncExitStack() as stack:
+            # The job may spend one timeout waiting for its turn.
+            timer = _timers.call_later(
+                asyncio.get_running_loop(),
+                2 * _isolation_timeout(claim),
+                lambda: self._end_isolation(claim),
+            )
+            stack.callback(timer.cancel)
             try:
                 async with _timers.timeout(_isolation_timeout(claim)):
                     if earlier_tasks:
@@ -152,10 +224,13 @@ class AsyncWorker(AsyncBackgroundRecipe):
                     if not isinstance(error, LoggedFailure):
                         self._log_failure(job, error)
                     await job.retry()
+                if job._is_left_to_its_block:
+                    await self._exchange.acknowledge(claim)
         except DkvError as error:
             logger.warning("%s cannot finish %r: %s", self._description, job, error)
 
     def _log_failure(self, job: AsyncJob, error: BaseException) -> None:
+        job._claim.failure = describe_failure(error)
         logger.error("%r failed", job, exc_info=to_exc_info(error))
 
     async def _handle(self, job: AsyncJob, claim: Claim) -> None:
@@ -178,7 +253,6 @@ class AsyncWorker(AsyncBackgroundRecipe):
 
     async def _finish_jobs(self) -> None:
         """Wait for the jobs in progress, and cancel those that take too long."""
-        claims = list(self._jobs.values())
         try:
             if self._jobs:
                 await _timers.wait(self._jobs, timeout=self._shutdown_timeout)
@@ -187,8 +261,12 @@ class AsyncWorker(AsyncBackgroundRecipe):
                 _cancel_once(task, claim)
             if self._jobs:
                 await asyncio.wait(self._jobs)
-            # A task that was cancelled before it started the attempt has not released its job.
-            await release_all(self._kv, claims)
+            self._leases.close()
+            # An exchange that is still in flight releases the jobs that it has taken.
+            if self._exchange.senders:
+                await _timers.wait(self._exchange.senders, timeout=BRIEF_WAIT_S)
+            if self._releases:
+                await _timers.wait(self._releases, timeout=self._kv.timeout)
 
 
 def _isolation_timeout(claim: Claim) -> float:

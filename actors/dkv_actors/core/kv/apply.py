@@ -18,7 +18,7 @@ operation thus still executes once, and in order.
 
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import Any, get_args
+from typing import Any, NoReturn, get_args
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -47,7 +47,7 @@ from dkv_actors.core.kv.revision_gaps import final_gaps
 from dkv_actors.core.kv.sessions import CachedResponse
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import OPERATION_US, TURN_WORK_US, Steps, run_to_completion
-from dkv_actors.core.kv.txn import DELETION, KeyWrite, TxnEvaluator, WriteSet
+from dkv_actors.core.kv.txn import DELETION, TxnEvaluator, WriteSet, end_of_lease
 from dkv_actors.core.limits import INITIAL_REVISION, MAX_SESSION_CACHE_BYTES
 from dkv_actors.core.messages.entries import Entry, EntryKind, read_level, read_nonce
 from dkv_actors.core.messages.payloads import Caller, Request, read_batch, read_state_hash
@@ -62,7 +62,7 @@ _LEASE_EXPIRY_US = 2 * OPERATION_US  # The estimated time to end a lease, apart 
 
 
 class LeaseDeletion(Struct, frozen=True, gc=False):
-    """The keys that the end of a lease has deleted in one revision. Expiry has no author."""
+    """The keys that a lease's end has deleted or detached in one revision. Expiry has no author."""
 
     author: str
     revision: int
@@ -103,6 +103,11 @@ def _finished_part(unfinished: bytes) -> tuple[list[object], list[OperationFailu
     return list(response.results[:-deferred_count]), errors
 
 
+def _reject_outside_txn(_op: Operation) -> NoReturn:
+    """Reject an operation whose result is read afterwards, which only a transaction's can be."""
+    raise OperationRejectedError(Code.INVALID)
+
+
 class Applier:
     """Applies entries to a `State`. It holds no replicated state of its own."""
 
@@ -130,6 +135,7 @@ class Applier:
             ops.LeaseRenew: self._renew,
             ops.LeaseRevoke: self._revoke,
             TxnBody: self._transact,
+            ops.Take: _reject_outside_txn,
             **dict.fromkeys((ops.Add, ops.Copy, ops.LeaseGrant), self._execute_as_txn),
             **dict.fromkeys(get_args(AccessChange), self._change_access),
             ops.AccessTokenKey: self._set_token_key,
@@ -364,9 +370,12 @@ class Applier:
         return DeleteRangeResult(len(batch), has_more or len(batch) < len(keys))
 
     def _delete_keys(self, keys: Collection[bytes], lease: int = 0) -> None:
-        """Delete keys that the entry does not name, or raise `EntryFullError`."""
+        """Delete keys that the entry does not name, or raise `EntryFullError`.
+
+        The keys of a lease that keeps them are detached instead.
+        """
         self._entry_budget.spend(ImplicitWrites(len(keys), sum(map(len, keys))))
-        self._write(dict.fromkeys(keys, KeyWrite(value=None, lease=lease)))
+        self._write(dict.fromkeys(keys, end_of_lease(self._state, lease)))
         if lease:
             self._record_lease_deletion(keys)
 
@@ -427,7 +436,7 @@ class Applier:
         record = self._state.leases.by_id.get(op.lease)
         if record is None:
             return 0
-        self._state.set_lease(op.lease, record.ttl_ms, record.owner)
+        self._state.set_lease(op.lease, record.ttl_ms, record.owner, record.keeps_keys)
         return record.ttl_ms
 
     def _revoke(self, op: ops.LeaseRevoke) -> object:
@@ -439,9 +448,12 @@ class Applier:
         return size.key_count
 
     def _end_lease(self, lease: int) -> None:
-        """Remove a lease and delete its keys in one revision, or raise `EntryFullError`.
+        """Remove a lease, and delete or detach its keys in one revision.
 
         Only a restored lease can have more keys than fit into an entry. The rest are orphaned.
+
+        Raises:
+            EntryFullError: The keys do not fit into the rest of this entry.
         """
         keys = EntryBudget().select(self._state.leased_keys.iter_from(lease))
         self._delete_keys(keys, lease)
@@ -485,19 +497,17 @@ class Applier:
 
     def _transact(self, txn: TxnBody) -> TxnResult:
         state = self._state
-        evaluator = TxnEvaluator(state, self._caller)
+        evaluator = TxnEvaluator(state, self._caller, self._timestamp_ms)
         branch = evaluator.evaluate(txn)
         enforce_quota(state, self._quota, txn, evaluator.changes)
         change_count = len(evaluator.changes)
         if evaluator.implicit_writes.key_count:
             self._entry_budget.spend(evaluator.implicit_writes)
         for lease, ttl_ms in evaluator.granted_leases.items():
-            state.set_lease(lease, ttl_ms, lease_owner(self._caller))
+            keeps_keys = lease in evaluator.leases_of_takes
+            state.set_lease(lease, ttl_ms, lease_owner(self._caller), keeps_keys)
         self._write(evaluator.changes)
-        if evaluator.revoked_leases:
-            changes = evaluator.changes.items()
-            keys = [key for key, write in changes if write.lease and write.value is None]
-            self._record_lease_deletion(keys)
+        self._record_lease_deletion(evaluator.keys_of_revoked_leases)
         for lease in evaluator.revoked_leases:
             state.remove_lease(lease)
         return TxnResult(branch.succeeded, branch.results, state.revision, change_count)

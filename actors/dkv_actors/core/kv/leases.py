@@ -52,15 +52,17 @@ class LeaseRecord(Struct, frozen=True, array_like=True, gc=False):
         ttl_ms: The time to live after each renewal.
         deadline: The cluster time at which the lease expires, in milliseconds.
         owner: The principal that granted the lease, or `NO_OWNER`.
+        keeps_keys: Whether its end detaches its keys instead of deleting them (see `ops.Take`).
     """
 
     ttl_ms: int
     deadline: int
     owner: str
+    keeps_keys: bool = False
 
     def pack(self) -> bytes:
-        """Serialize the lease for storage."""
-        return encode(self)
+        """Serialize the lease for storage. An ordinary one is stored as at feature level 6."""
+        return encode(self if self.keeps_keys else (self.ttl_ms, self.deadline, self.owner))
 
 
 _decode_record = Decoder(LeaseRecord).decode
@@ -163,6 +165,11 @@ class Leases:
     def load(self, lease: int, packed: bytes) -> None:
         """Index a lease that `records` has loaded since. Raises `ValueError` if it is malformed."""
         self._index(lease, _decode_record(packed))
+
+    def keeps_keys(self, lease: int) -> bool:
+        """Return whether a lease exists, and its end detaches its keys."""
+        record = self._by_id.get(lease)
+        return record is not None and record.keeps_keys
 
     def count_owned_by(self, owner: str) -> int:
         """Return the number of leases that a principal owns."""

@@ -5,8 +5,8 @@ The leader records its quota in each entry, so all replicas decide alike, whatev
 - Below the quota, every write is accepted. The live data thus passes it by at most one write.
 - A write that does not increase the live data is always accepted.
 - A *claim* may use a margin, because clients take a lock or claim a job before they free space.
-  It is a small write that puts a key on a lease with few keys, either conditionally or to join a
-  lock's queue.
+  It is a small write that puts a key on a lease, either conditionally or to join a lock's queue.
+  That lease must have few keys, or be one that `take` has granted.
 
 The margin starts at the size that the first claim finds, which may be far above a lowered quota.
 Its end is replicated, so that restarts and elections cannot move it.
@@ -96,11 +96,14 @@ def _growth_bytes(state: State, changes: WriteSet) -> int:
 
 def _is_claim(state: State, txn: TxnBody, changes: WriteSet) -> bool:
     is_conditional = bool(txn.compares) or any(
-        type(op) is ops.Put and op.expected is not None for op in txn.then
+        type(op) is ops.Take or (type(op) is ops.Put and op.expected is not None) for op in txn.then
     )
     return any(
         (is_conditional or is_contender(key, write.lease))
-        and state.leased_keys.count(write.lease) < MAX_CLAIM_LEASE_KEYS
+        and (
+            state.leased_keys.count(write.lease) < MAX_CLAIM_LEASE_KEYS
+            or state.leases.keeps_keys(write.lease)
+        )
         for key, write in changes.items()
         if write.lease and write.value is not None
     )

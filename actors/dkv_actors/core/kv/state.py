@@ -357,11 +357,11 @@ class State:
             self.keys.usage.mark_compacted(self.compacted_id)
             self.state_hash += crc32(b"compacted %d" % revision)
 
-    def set_lease(self, lease: int, ttl_ms: int, owner: str) -> None:
+    def set_lease(self, lease: int, ttl_ms: int, owner: str, keeps_keys: bool = False) -> None:
         """Grant or renew a lease, counting its TTL from the current entry."""
         deadline = self.cluster_time_ms + ttl_ms
-        self.leases.set(lease, LeaseRecord(ttl_ms, deadline, owner))
-        self.state_hash += crc32(b"lease %d until %d" % (lease, deadline))
+        self.leases.set(lease, LeaseRecord(ttl_ms, deadline, owner, keeps_keys))
+        self.state_hash += crc32(b"lease %d until %d" % (lease, deadline)) + keeps_keys
 
     def remove_lease(self, lease: int) -> None:
         """Remove a lease. Any keys that it still has are orphaned."""

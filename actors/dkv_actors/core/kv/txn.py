@@ -8,12 +8,15 @@ Reads are not executed here. A read's result is a placeholder: the number of cha
 the read. The node that responds to the client fills in the real results (`reads/txn.py`). The
 exception is `lock_queue`, whose index has no history. Like a compare, it is evaluated here, and
 does not see the transaction's own writes.
+
+Two parts do look at the transaction's earlier writes: `take`, and the compare target `present`.
 """
 
 import re
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Callable, Collection
+from itertools import islice
 from typing import Any
 
 from msgspec import Struct
@@ -28,13 +31,14 @@ from dkv._limits import (
     MIN_LEASE_TTL_MS,
 )
 from dkv._protocol import ops
-from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.ranges import end_of_prefix, sequential_key
 from dkv._protocol.results import BranchResult, LockQueueResult
 from dkv._protocol.txn import RELATIONS, TxnBody, TxnCompare
 from dkv_actors.core.kv.entry_budget import ImplicitWrites
 from dkv_actors.core.kv.key_index import is_live, latest_id, mod_revision, unpack_latest
 from dkv_actors.core.kv.response import OperationRejectedError
 from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.take import KeyChooser, TakePlaceholder
 from dkv_actors.core.limits import MAX_TXN_READ_BYTES
 from dkv_actors.core.messages.payloads import Caller
 
@@ -61,27 +65,42 @@ DELETION = KeyWrite(value=None)
 WriteSet = dict[bytes, KeyWrite]
 
 
+def end_of_lease(state: State, lease: int) -> KeyWrite:
+    """Return what the end of a lease does to each of its keys."""
+    return KeyWrite(b"") if state.leases.keeps_keys(lease) else KeyWrite(None, lease)
+
+
 class TxnEvaluator:
     """Computes the effects of one transaction.
 
     Args:
         state: The state before the transaction.
         caller: The sender, who is already authorized for the keys that the transaction names.
+        timestamp_ms: The leader's clock, which only `take` needs.
 
     Attributes:
         changes: The keys to put or delete.
         implicit_writes: The size of the changes whose key or value is not in the request.
         granted_leases: The TTL in milliseconds of each lease to create, by lease id.
+        leases_of_takes: The ids of those among them that keep their keys.
         revoked_leases: The ids of the leases to remove.
+        keys_of_revoked_leases: The keys that their end deletes or detaches.
     """
 
-    def __init__(self, state: State, caller: Caller) -> None:
+    def __init__(self, state: State, caller: Caller, timestamp_ms: int = 0) -> None:
         self._state = state
         self._caller = caller
+        self._timestamp_ms = timestamp_ms
         self.changes: WriteSet = {}
         self.implicit_writes = ImplicitWrites()
         self.granted_leases: dict[int, int] = {}
+        self.leases_of_takes: set[int] = set()
         self.revoked_leases: set[int] = set()
+        self.keys_of_revoked_leases: list[bytes] = []
+        self._chooser: KeyChooser | None = None
+        # The keys that the first `_indexed_count` changes put, in order.
+        self._put_keys: list[bytes] = []
+        self._indexed_count = 0
         # The key ranges that are deleted or copied. A put into such a range is a conflict.
         self._reserved_ranges: list[tuple[bytes, bytes]] = []
         self._attaches_leases = False
@@ -118,6 +137,9 @@ class TxnEvaluator:
         target = compare.target
         operand = compare.operand
         holds: Callable[[Any, Any], bool] = RELATIONS[compare.relation].operator
+        if target == "present":
+            end = compare.key + b"\0" if compare.end is None else compare.end
+            return holds(int(self._is_present(compare.key, end)), operand)
         if compare.end is not None:
             keys = self._scan_keys(compare.key, compare.end)
         else:
@@ -129,6 +151,16 @@ class TxnEvaluator:
             # The numbers of a missing key are 0, and it has no bytes to compare.
             return type(operand) is int and holds(0, operand)
         return all(holds(read(self, key), operand) for key in keys)
+
+    def _is_present(self, start: bytes, end: bytes) -> bool:
+        """Return whether a range has a key, after the changes so far."""
+        for key in islice(reversed(self.changes), len(self.changes) - self._indexed_count):
+            if self.changes[key].value is not None:
+                insort(self._put_keys, key)
+        self._indexed_count = len(self.changes)
+        return _has_key_in(self._put_keys, start, end) or any(
+            key not in self.changes for key in self._scan_keys(start, end)
+        )
 
     def _version(self, key: bytes) -> int:
         _version_id, _create_revision, version = unpack_latest(self._state.key_index[key])
@@ -166,7 +198,7 @@ class TxnEvaluator:
 
     def _sequential_key(self, op: ops.Put) -> bytes:
         """Return a new key with an increasing number, like a sequential node in ZooKeeper."""
-        key = op.key + b"%016x-%03x" % (self._state.revision + 1, len(self.changes)) + op.suffix
+        key = sequential_key(op.key, self._state.revision + 1, len(self.changes), op.suffix)
         # A key that was imported from another cluster may have the same number.
         self._state.check_revision(key, expected=0)
         return key
@@ -211,6 +243,23 @@ class TxnEvaluator:
             if op.move:
                 self._stage_delete(key)
         return len(keys)
+
+    def _take(self, op: ops.Take) -> TakePlaceholder:
+        self._chooser = self._chooser or KeyChooser(self._state, self.changes)
+        names, next_name = self._chooser.choose(op, self._timestamp_ms >= op.not_before_ms)
+        lease = op.lease
+        ttl_ms = 0
+        if names and op.ttl_ms and lease not in self.leases_of_takes:
+            ttl_ms = self._grant(ops.LeaseGrant(lease, op.ttl_ms))
+            self.leases_of_takes.add(lease)
+        if names and lease not in self._state.leases.by_id and lease not in self.granted_leases:
+            raise OperationRejectedError(Code.LEASE_NOT_FOUND)
+        first_change = len(self.changes)
+        markers = [op.markers + name for name in names]
+        self._count_implicit(markers, len(markers) * len(op.value))
+        for marker in markers:
+            self._stage_put(marker, op.value, lease)
+        return TakePlaceholder(first_change, len(names), next_name, ttl_ms, self._timestamp_ms)
 
     def _grant(self, op: ops.LeaseGrant) -> int:
         lease = op.lease
@@ -307,6 +356,8 @@ class TxnEvaluator:
     def _stage_lease_deletes(self, lease: int) -> int:
         """Delete a lease's keys, with the same count or error as `_stage_delete` on each in order.
 
+        If the lease keeps its keys, they are detached instead.
+
         This uses bulk dict operations for speed. A transaction that fails leaves the lease in
         place, so one request can try to revoke the same large lease a thousand times.
         """
@@ -314,7 +365,7 @@ class TxnEvaluator:
             raise OperationRejectedError(Code.TXN_TOO_LARGE)
         changes = self.changes
         keys = self._state.leased_keys.keys(lease)
-        deletions = dict.fromkeys(keys, KeyWrite(value=None, lease=lease))
+        deletions = dict.fromkeys(keys, end_of_lease(self._state, lease))
         self._state.budget.charge(len(keys) // _REVOKED_KEYS_PER_US)
         overlap = changes.keys() & deletions.keys()
         conflicts = [key for key in overlap if changes[key].value is not None]
@@ -328,6 +379,7 @@ class TxnEvaluator:
             raise OperationRejectedError(Code.INVALID)
         self._count_implicit(deletions)
         changes.update(deletions)
+        self.keys_of_revoked_leases += deletions
         return count
 
     def _stage(self, key: bytes, write: KeyWrite) -> None:
@@ -339,10 +391,8 @@ class TxnEvaluator:
 
     def _check_range_conflicts(self) -> None:
         put_keys = sorted(key for key, write in self.changes.items() if write.value is not None)
-        for start, end in self._reserved_ranges:
-            index = bisect_left(put_keys, start)
-            if index < len(put_keys) and (not end or put_keys[index] < end):
-                raise OperationRejectedError(Code.INVALID)
+        if any(_has_key_in(put_keys, start, end) for start, end in self._reserved_ranges):
+            raise OperationRejectedError(Code.INVALID)
 
     def _check_leases(self) -> None:
         leased_keys = self._state.leased_keys
@@ -365,7 +415,12 @@ class TxnEvaluator:
                 raise OperationRejectedError(Code.LEASE_LIMIT_EXCEEDED)
 
 
-# For each of `TARGETS` but "count", the method that reads it from an existing key.
+def _has_key_in(sorted_keys: list[bytes], start: bytes, end: bytes) -> bool:
+    index = bisect_left(sorted_keys, start)
+    return index < len(sorted_keys) and (not end or sorted_keys[index] < end)
+
+
+# For each of `TARGETS` that is a property of one key, the method that reads it.
 _TARGET_READERS: dict[str, Callable[[TxnEvaluator, bytes], bytes | int]] = {
     "value": TxnEvaluator._read_value,
     "version": TxnEvaluator._version,
@@ -380,6 +435,7 @@ _HANDLERS: dict[type, Callable[[TxnEvaluator, Any], Any]] = {
     ops.Delete: TxnEvaluator._delete,
     ops.DeleteRange: TxnEvaluator._delete_range,
     ops.Copy: TxnEvaluator._copy,
+    ops.Take: TxnEvaluator._take,
     ops.LeaseGrant: TxnEvaluator._grant,
     ops.LeaseRevoke: TxnEvaluator._revoke,
     ops.LockQueue: TxnEvaluator._lock_queue,

@@ -89,7 +89,7 @@ def revoke_claim(kv: Client) -> None:
 
 
 async def wait_for_idle_workers(kv: Client, count: int) -> None:
-    await async_wait_until(lambda: kv.count("q/.workers/") == count, "the workers are idle")
+    await async_wait_until(lambda: kv.count("q/.idle/") == count, "the workers are idle")
 
 
 def time_out_next_txn(kv: AsyncClient, *, applied: bool, meanwhile: Any = lambda: None) -> None:

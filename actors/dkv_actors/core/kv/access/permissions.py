@@ -13,7 +13,7 @@ from itertools import islice
 from dkv._protocol import ops
 from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.schema import BuiltInRole, Operation, OperationKind, Scope
-from dkv._protocol.scopes import SCOPES_BY_OPERATION, KeyAccess, key_range, needed_access
+from dkv._protocol.scopes import SCOPES_BY_OPERATION, KeyAccess, is_unset, key_range, needed_access
 from dkv._protocol.txn import TxnBody, TxnCompare
 from dkv_actors.core.kv.access.denials import Denial, ForeignLease, MissingPermission, MissingRole
 from dkv_actors.core.kv.access.roles import ADMIN, BACKUP, Roles
@@ -97,9 +97,7 @@ class Permissions:
                 lease = getattr(op, argument)
                 if lease and may_use_lease and not may_use_lease(name, self, lease):
                     return ForeignLease(name, lease)
-            elif scope is Scope.LOCK and type(op) is ops.Watch and not op.lock:
-                continue
-            elif not self.writes_all:
+            elif not self.writes_all and not is_unset(op, argument, scope):
                 write = kind.route == "write"
                 # A `copy` operation only reads its source keys, unless it moves them.
                 if type(op) is ops.Copy and scope is Scope.SOURCE:

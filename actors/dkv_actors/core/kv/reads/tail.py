@@ -237,6 +237,8 @@ def _written_ranges(op: Operation | TxnCompare) -> list[KeyRange]:
             return [(op.key, op.key + b"\0")]
         case ops.DeleteRange():
             return [(op.start, op.end)]
+        case ops.Take():
+            return [(op.markers, end_of_prefix(op.markers))]
         case ops.Copy():
             prefixes = (op.to, op.prefix) if op.move else (op.to,)
             return [(prefix, end_of_prefix(prefix)) for prefix in prefixes]

@@ -13,6 +13,7 @@ only placeholders. And a read that fails on one node cannot make the replicas di
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from msgspec import ValidationError, convert
 from msgspec.structs import astuple
 
 from dkv._errors import Code
@@ -22,9 +23,11 @@ from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.results import BranchResult, TxnResult
 from dkv._protocol.txn import TxnBody, classify_txn, decode_txn
 from dkv_actors.core.kv.reads.list_keys import KeyPage, read_page
+from dkv_actors.core.kv.reads.taken_keys import read_taken
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import OPERATION_US, STEP_US, Steps
+from dkv_actors.core.kv.take import TakePlaceholder
 from dkv_actors.core.kv.txn import TxnEvaluator
 from dkv_actors.core.kv.version import id_at, last_id_in
 from dkv_actors.core.limits import MAX_TXN_READ_BYTES
@@ -50,7 +53,7 @@ class Fill(NamedTuple):
 class _BranchRead(NamedTuple):
     """A read whose placeholder is `branch_results[op_index]`."""
 
-    op: ops.Get | ops.List
+    op: ops.Get | ops.List | ops.Take
     branch_results: list[Any]
     op_index: int
 
@@ -133,6 +136,12 @@ def _find_reads(txn: TxnBody, txn_result: object) -> Iterator[_BranchRead]:
     for index, (op, result) in enumerate(zip(branch, results, strict=True)):
         if isinstance(op, TxnBody):
             yield from _find_reads(op, result)
+        elif isinstance(op, ops.Take):
+            try:
+                results[index] = convert(result, TakePlaceholder, builtin_types=(bytes,))
+            except ValidationError as error:
+                raise InvalidRequestError(Code.SEQUENCE_REUSED, _SEQUENCE_REUSED_MESSAGE) from error
+            yield _BranchRead(op, results, index)
         elif isinstance(op, ops.Get | ops.List):
             if type(result) is not int or result < 0:
                 raise InvalidRequestError(Code.SEQUENCE_REUSED, _SEQUENCE_REUSED_MESSAGE)
@@ -146,6 +155,12 @@ def _execute_reads(state: State, reads: list[_BranchRead], result: TxnResult) ->
     # Run the `get` operations first, because they fail once the response is full. A `list`
     # operation can return fewer keys instead.
     for read in sorted(reads, key=lambda read: isinstance(read.op, ops.List)):
+        if isinstance(read.op, ops.Take):
+            # Its size was limited when it was applied.
+            placeholder = read.branch_results[read.op_index]
+            taken = yield from read_taken(state, read.op, placeholder, result.revision)
+            read.branch_results[read.op_index] = taken
+            continue
         is_get = isinstance(read.op, ops.Get)
         if is_get and remaining_bytes <= 0:
             raise InvalidRequestError(

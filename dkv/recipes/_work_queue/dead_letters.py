@@ -1,0 +1,73 @@
+"""What workers record for operators: why a job has become a dead letter, and where it is.
+
+Both are writes of their own, which the storage quota rejects. In one transaction with the job's
+move, a reason could take the place of the job's claim in the quota's margin, and keep it for good.
+"""
+
+from contextlib import suppress
+from traceback import walk_tb
+
+import msgspec
+from msgspec import Struct
+
+from dkv.client import AsyncClient, Compare, Do, If, RequestError
+from dkv.recipes._base import to_bytes
+from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, hash_name
+
+INTERRUPTED = "interrupted"
+RETRY_CALLED = "retry called"
+_MAX_LOCATION_LENGTH = 300
+
+
+class Reason(Struct, frozen=True):
+    """Why a job's last attempt has failed. It is stored as JSON.
+
+    It lacks the exception's message, which may quote a secret.
+
+    Attributes:
+        error: The name of the exception's type, `INTERRUPTED` or `RETRY_CALLED`.
+        location: The file, line and function that raised the exception.
+        host: The worker's host name and process id. It is not known for an interruption.
+        time_ms: The Unix time at which the job became a dead letter.
+    """
+
+    error: str = ""
+    location: str = ""
+    host: str = ""
+    time_ms: int = 0
+
+
+def describe_failure(error: BaseException) -> Reason:
+    """Return the part of a reason that an exception knows, without keeping its frames alive."""
+    location = ""
+    for frame, line in walk_tb(error.__traceback__):
+        location = f"{frame.f_code.co_filename}:{line} in {frame.f_code.co_name}"
+    return Reason(_printable(type(error).__name__), _printable(location[-_MAX_LOCATION_LENGTH:]))
+
+
+def parse_reason(value: bytes) -> Reason:
+    """Decode a reason's key. Any other value gives an empty reason."""
+    with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
+        return msgspec.json.decode(value, type=Reason)
+    return Reason()
+
+
+async def record_reason(kv: AsyncClient, held: Compare, letter: JobKeys, reason: Reason) -> None:
+    """Store the reason of a job that is about to become a dead letter, if that is possible."""
+    assert letter.reason
+    reason = msgspec.structs.replace(reason, host=_printable(reason.host))
+    with suppress(RequestError):
+        await kv.txn([held], [Do.put(letter.reason, msgspec.json.encode(reason))])
+
+
+async def register_queue(kv: AsyncClient, queue: QueueKeys, dead_letters: QueueKeys) -> None:
+    """Let the commands find a dead-letter queue that has not the default name, if possible."""
+    if dead_letters.name != queue.default_dead_letter_name:
+        key = queue.dead_letter_names + hash_name(dead_letters.name)
+        with suppress(RequestError):
+            await kv.txn([If.absent(key)], [Do.put(key, to_bytes(dead_letters.name))])
+
+
+def _printable(text: str) -> str:
+    """Escape the surrogates of a file or host name, which JSON cannot hold."""
+    return text.encode(errors="backslashreplace").decode()

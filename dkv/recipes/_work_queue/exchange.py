@@ -1,0 +1,112 @@
+"""`Exchange`: acknowledges a worker's finished jobs, and claims their successors, in one write.
+
+Jobs that finish while a write is in flight share the next one. A write is all or nothing. If it
+fails, each job sends its own acknowledgement, which finds out what applies to that job.
+"""
+
+import asyncio
+from collections.abc import Callable
+
+from dkv import lowlevel
+from dkv.client import Compare, Do, Rejected, RequestError
+from dkv.recipes._work_queue.claim import Claim
+from dkv.recipes._work_queue.claim_lease import LeaseSource
+from dkv.recipes._work_queue.taker import Batch, Taker
+
+_MAX_OPERATIONS = 120  # With those of one more job, and two takes, this fits into a transaction.
+# With two, the node applies one write while the worker runs the jobs of the other.
+_MAX_IN_FLIGHT = 2
+
+
+class Exchange:
+    """The acknowledgements of one worker.
+
+    Args:
+        taker: Makes the new claims.
+        leases: Provides their lease.
+        concurrency: The worker's number of slots.
+        wants_successors: Returns whether finished jobs should be replaced.
+        replace: Called with the acknowledged claims, and the batch of their successors, if any.
+    """
+
+    def __init__(
+        self,
+        taker: Taker,
+        leases: LeaseSource,
+        concurrency: int,
+        wants_successors: Callable[[], bool],
+        replace: Callable[[list[Claim], Batch | None], None],
+    ) -> None:
+        self._kv = taker.context.kv
+        self._taker = taker
+        self._leases = leases
+        self._max_jobs = -(-concurrency // _MAX_IN_FLIGHT)
+        self._wants_successors = wants_successors
+        self._replace = replace
+        self._waiting: dict[Claim, asyncio.Future[None]] = {}
+        self.senders: set[asyncio.Task[None]] = set()
+        self._sender_count = 0
+
+    async def acknowledge(self, claim: Claim) -> None:
+        """Try to acknowledge a job. The claim then shows whether that has or may have happened."""
+        if self._sender_count < _MAX_IN_FLIGHT:
+            try:
+                task = lowlevel.create_task(self._kv, self._send_all())
+            except Rejected:  # The client is closing.
+                return
+            self._sender_count += 1
+            self.senders.add(task)
+            task.add_done_callback(self.senders.discard)
+        future = self._waiting[claim] = asyncio.get_running_loop().create_future()
+        await future
+
+    async def _send_all(self) -> None:
+        try:
+            while self._waiting:
+                await self._send_some()
+        finally:
+            self._sender_count -= 1
+
+    async def _send_some(self) -> None:
+        futures: dict[Claim, asyncio.Future[None]] = {}
+        then: list[Do] = []
+        while self._waiting and len(then) < _MAX_OPERATIONS and len(futures) < self._max_jobs:
+            claim = next(iter(self._waiting))
+            future = self._waiting.pop(claim)
+            if not future.done():
+                futures[claim] = future
+                then += claim.build_removal()
+                if name := claim.keys.name:
+                    then.append(Do.delete(name))
+        try:
+            if futures:
+                await self._send(list(futures), then)
+        finally:
+            for future in futures.values():
+                if not future.done():
+                    future.set_result(None)
+
+    async def _send(self, claims: list[Claim], then: list[Do]) -> None:
+        # Each removal checks its claim's revision. If the newest claim of a lease has survived a
+        # rollback of the cluster, so have the others.
+        newest = {claim.lease: claim for claim in sorted(claims, key=lambda claim: claim.revision)}
+        when: list[Compare] = [claim.has_lease for claim in newest.values()]
+        batch = None
+        try:
+            if self._wants_successors() and not self._taker.is_paused:
+                batch = await self._taker.exchange(self._leases, len(claims), when, then)
+                is_applied = batch is not None
+            else:
+                is_applied = bool(await self._kv.txn(when, then))
+        except Rejected:
+            return
+        except (RequestError, asyncio.CancelledError) as error:
+            for claim in claims:
+                claim.may_be_acknowledged = True
+            if isinstance(error, asyncio.CancelledError):
+                raise
+            return
+        if is_applied:
+            for claim in claims:
+                claim.mark_acknowledged()
+            self._replace(claims, batch)

@@ -1,0 +1,102 @@
+"""Waits until a job may be available.
+
+A worker that finds no job waits for a lock. Only the lock's holder watches the queue, so a new job
+does not wake every idle worker (the herd effect; Hunt et al., "ZooKeeper", §2.4). The lock only
+saves work: it is `take` that gives each job to one worker at a time.
+"""
+
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from dkv import _timers, lowlevel
+from dkv.client import Compacted, Event
+from dkv.recipes._work_queue.keys import QueueKeys
+from dkv.recipes._work_queue.taker import Batch, Taker
+
+# After this long, a holder passes the lock on with its next job, even if it has more free slots.
+# That spreads a light load over the workers, without two more writes for every job.
+_TURN_S = 1.0
+
+
+def time_left(deadline: float) -> float | None:
+    """Return the seconds until a time from `_timers.now`, or None if it is infinite."""
+    return None if deadline == math.inf else max(deadline - _timers.now(), 0)
+
+
+async def take_in_turn(
+    taker: Taker,
+    take: Callable[[], Awaitable[Batch]],
+    wants_jobs: Callable[[], object],
+    deadline: float = math.inf,
+) -> None:
+    """Wait behind the other idle workers, and then take jobs as they come, for one turn.
+
+    Args:
+        taker: The queue's taker.
+        take: Asks it for jobs, and keeps them.
+        wants_jobs: Returns whether the caller has room for another job.
+        deadline: The time from `_timers.now` at which to stop.
+    """
+    kv, keys, ttl, _policy, clock = taker.context
+    # With a wrong clock, the holder would keep due jobs from the other workers.
+    permit = None
+    if not clock.skew_ms:
+        permit = await kv.lock(keys.idle_lock, ttl=ttl).acquire(time_left(deadline))
+        if permit is None:
+            return
+    turn_end = _timers.now() + _TURN_S
+    try:
+        while wants_jobs() and time_left(deadline) != 0:
+            batch = await take()
+            may_wait = clock.skew_ms if permit is None else permit.remaining and not clock.skew_ms
+            if not may_wait or (batch.claims and _timers.now() > turn_end):
+                return
+            if wants_jobs() and not batch.has_more:
+                with suppress(Compacted):
+                    await _wait_for_change(taker, batch, deadline)
+    finally:
+        if permit is not None:
+            await permit.release()
+
+
+async def _wait_for_change(taker: Taker, batch: Batch, deadline: float) -> None:
+    """Return when a job may have become available since a batch, or at the deadline."""
+    kv = taker.context.kv
+    keys = taker.context.keys
+    wake_at = batch.wake_at
+    async with kv.watch(prefix=keys.all, revision=batch.revision + 1) as watch:
+        while True:
+            seconds = time_left(deadline)
+            if wake_at < math.inf:
+                step = lowlevel.sleep_step(kv, wake_at)
+                seconds = step if seconds is None else min(step, seconds)
+            if seconds == 0:
+                return
+            events = await watch.batch(seconds)
+            if any(event.key == keys.pause for event in events):
+                return
+            for due_ms in () if batch.is_paused else _list_offers(keys, events):
+                if due_ms is None:
+                    return
+                wake_at = min(wake_at, taker.wake_time(due_ms))
+
+
+def _list_offers(keys: QueueKeys, events: list[Event]) -> list[int | None]:
+    """Return the due time, or None, of each job that these changes have left available."""
+    offers: dict[bytes, int | None] = {}
+    removed = set()
+    for event in events:
+        if event.key.startswith(keys.claims):
+            position = event.key.removeprefix(keys.claims)
+            if event.kind == "put" and event.lease:
+                offers.pop(position, None)
+            else:
+                offers[position] = None
+        elif job := keys.find_job(event.key):
+            if event.kind == "put":
+                offers[job.position] = job.due_ms
+                removed.discard(job.position)
+            else:
+                removed.add(job.position)
+    return [due_ms for position, due_ms in offers.items() if position not in removed]

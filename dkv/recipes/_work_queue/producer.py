@@ -1,0 +1,82 @@
+"""Builds the operation that adds a job, with its delay and its unique name."""
+
+import math
+from datetime import datetime
+
+from dkv import lowlevel
+from dkv.client import AsyncClient, Code, Do, Invalid, Outcome
+from dkv.recipes._base import Key, check_seconds, to_bytes, to_text
+from dkv.recipes._work_queue.feature_level import require_level
+from dkv.recipes._work_queue.keys import MAX_DUE_MS, QueueKeys, encode_due, hash_name
+
+
+def find_due_ms(kv: AsyncClient, delay: float | None, at: datetime | None) -> int | None:
+    """Return the Unix time that the arguments of `put` ask for, or None if it is not ahead."""
+    if delay is None and at is None:
+        return None
+    now = lowlevel.wall_time(kv)
+    if at is None:
+        assert delay is not None
+        check_seconds("delay", delay)
+        due = now + min(delay, MAX_DUE_MS)
+    elif delay is not None:
+        raise Invalid(Code.BAD_REQUEST, "pass either `delay` or `at`, not both")
+    elif not isinstance(at, datetime) or at.utcoffset() is None:
+        raise Invalid(
+            Code.BAD_REQUEST,
+            f"`at` is {at!r}; pass a datetime with a time zone, such as `tzinfo=datetime.UTC`",
+        )
+    else:
+        due = at.timestamp()
+    if due * 1_000 > MAX_DUE_MS:
+        raise Invalid(Code.BAD_REQUEST, "the job would be due after the year 2500")
+    return math.floor(due * 1_000) if due > now else None
+
+
+def _random_suffix(kv: AsyncClient) -> bytes:
+    """Return the end of a new job's id."""
+    # Lease ids come from the client's random generator, which simulations can seed.
+    return b"-%012x" % (kv.lease().id % 2**48)
+
+
+async def put_plain(kv: AsyncClient, queue: QueueKeys, value: bytes, timeout: float | None) -> str:
+    """Add a job without options, and return its id. This costs less than a transaction."""
+    suffix = _random_suffix(kv)
+    put = lowlevel.ops.Put(queue.jobs, value, sequential=True, suffix=suffix)
+    revision = (await kv.execute(put, timeout=timeout)).result
+    # This is the number of a revision's first change (docs/protocol.md).
+    return f"{revision:016x}-000{suffix.decode()}"
+
+
+def build_put(
+    kv: AsyncClient, queue: QueueKeys, value: bytes, due_ms: int | None, unique: Key | None
+) -> Do:
+    """Return an operation that adds a job. Its result is the job's id."""
+    if due_ms is not None:
+        lane, start = queue.delayed, encode_due(due_ms) + b"-"
+    else:
+        lane, start = (queue.jobs if unique is None else queue.queued), b""
+
+    def put_job(suffix: bytes) -> Do:
+        put = lowlevel.put_sequential(lane + start, value, suffix)
+        return lowlevel.map_result(put, lambda key: to_text(key.removeprefix(lane)))
+
+    def find_id(outcome: Outcome) -> object:
+        result = outcome.results[-1]
+        return result if outcome else to_text(queue.find_named_id(result.items[0].key))
+
+    if unique is not None:
+        if not to_bytes(unique):
+            raise Invalid(Code.BAD_REQUEST, "`unique` is empty; pass a name such as 'welcome/17'")
+        name_hash = hash_name(unique)
+        holders = queue.names + name_hash + b"/"
+        operation = Do.txn(
+            [lowlevel.if_present(holders, is_prefix=True) == 0],
+            [lowlevel.put_sequential(holders + start, b""), put_job(b"-u" + name_hash)],
+            [Do.list(holders, limit=1, keys_only=True)],
+        )
+    elif due_ms is not None:
+        operation = Do.txn([require_level(lane)], [put_job(_random_suffix(kv))])
+    else:
+        return put_job(_random_suffix(kv))
+    return lowlevel.map_result(operation, find_id)
