@@ -4,7 +4,7 @@ import asyncio
 import inspect
 import json
 from collections.abc import Awaitable, Callable, Sequence
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Self
 
 from dkv import lowlevel
@@ -33,7 +33,7 @@ def is_tracked_call(result: object) -> bool:
     """Return whether this is a job's coroutine, which its block completes even without `await`."""
     # The coroutine's own name is that of the method, which an application's test may have replaced.
     return inspect.iscoroutine(result) and result.cr_code.co_qualname.startswith(
-        "AsyncJob._track_calls."
+        "AsyncJob._track_call."
     )
 
 
@@ -120,7 +120,7 @@ class AsyncJob(BaseJob):
         self._has_failed_call = False
         # With a decorator, `unittest.mock` would not see that the class's methods are async.
         for name in _TRACKED_METHODS:
-            setattr(self, name, self._track_calls(getattr(self, name)))
+            setattr(self, name, partial(self._track_call, getattr(self, name)))
 
     async def ack(self, *operations: Do) -> None:
         """Acknowledge the job, which removes it from the queue. A second call does nothing.
@@ -243,33 +243,29 @@ class AsyncJob(BaseJob):
         finally:
             await self.release()
 
-    def _track_calls(
-        self, method: Callable[..., Awaitable[None]]
-    ) -> Callable[..., Awaitable[None]]:
-        """Wrap a method so that neither a forgotten `await` nor an ignored error loses the job.
+    def _track_call(
+        self, method: Callable[..., Awaitable[None]], /, *args: object, **kwargs: object
+    ) -> Awaitable[None]:
+        """Call a method so that neither a forgotten `await` nor an ignored error loses the job.
 
         The end of the block may repeat a call that another task is running, so `method` must be
         idempotent.
         """
 
         @wraps(method)
-        def track(*args: object, **kwargs: object) -> Awaitable[None]:
-            @wraps(method)
-            async def run() -> None:
-                try:
-                    await method(*args, **kwargs)
-                except Exception as error:
-                    self._has_failed_call = True
-                    self._claim.failure = describe_failure(error)
-                    raise
-                finally:
-                    if run in self._unfinished_calls:
-                        self._unfinished_calls.remove(run)
+        async def run() -> None:
+            try:
+                await method(*args, **kwargs)
+            except Exception as error:
+                self._has_failed_call = True
+                self._claim.failure = describe_failure(error)
+                raise
+            finally:
+                if run in self._unfinished_calls:
+                    self._unfinished_calls.remove(run)
 
-            self._unfinished_calls.append(run)
-            return run()
-
-        return track
+        self._unfinished_calls.append(run)
+        return run()
 
     async def _ack_with_retries(self, operations: Sequence[Do]) -> bool:
         """Return whether this claim has acknowledged the job, or raise `Uncertain`."""

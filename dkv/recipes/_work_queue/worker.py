@@ -10,8 +10,10 @@ jobs are eventually separated too.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack
+from contextvars import copy_context
+from typing import Any
 from weakref import WeakValueDictionary
 
 from dkv import _timers, lowlevel
@@ -71,6 +73,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
     def _reset(self) -> None:
         """Set up one run. A forked child must not wait for the jobs of its parent."""
         kv, keys, ttl, _policy, _clock = self._taker.context
+        self._variables = copy_context()
         self._leases = LeaseSource(kv, keys, ttl, reuses=True)
         self._exchange = Exchange(
             self._taker, self._leases, self._concurrency, self._is_claiming, self._replace_jobs
@@ -148,7 +151,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
         is_alone = claim.is_suspect and not claim.is_exhausted
         work = self._process_alone(claim, list(self._jobs)) if is_alone else self._process(claim)
         try:
-            task = lowlevel.create_task(self._kv, work)
+            task = self._create_task(work)
         except Rejected:  # The client is closing.
             self._release(claim)
             return
@@ -159,6 +162,10 @@ class AsyncWorker(AsyncBackgroundRecipe):
         self._jobs[task] = claim
         self._slots.add(claim)
         task.add_done_callback(self._end_job)
+
+    def _create_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task with the worker's context variables, and not those of an earlier job."""
+        return self._variables.copy().run(lowlevel.create_task, self._kv, work)
 
     def _end_job(self, task: asyncio.Task[None]) -> None:
         claim = self._jobs.pop(task)
