@@ -17,6 +17,7 @@ from tests.system.systemd.hosts import Host, Site
 INSTALLATION = read_steps("operations/installation.md")
 RESTORE = read_steps("operations/restore.md")
 RENEWAL = "Renew the certificates"
+INSPECTION = "File locations"
 
 
 def section(heading: str) -> list[Step]:
@@ -32,7 +33,7 @@ def install(site: Site) -> None:
                 host.run(step.commands.replace("n1", host.name))
             for host in site.initial_members:
                 host.wait_for_log(" ready: ")
-        elif step.heading != RENEWAL:
+        elif step.heading not in (RENEWAL, INSPECTION):
             site.run(step)
 
 
@@ -150,7 +151,7 @@ def test_stopped_node_can_be_inspected(site: Site) -> None:
     n1 = site.hosts[0]
     n1.run("systemctl stop dkv@n1")
     assert n1.unit_property("Result") == "success"
-    assert "Data directory OK" in site.run(*read_steps("reference/installation.md"))
+    assert "Data directory OK" in site.run(*section(INSPECTION))
     n1.run("systemctl start dkv@n1")
     wait_until_healthy(site)
 
