@@ -31,7 +31,9 @@ from dkv.recipes._semaphore import AsyncSemaphore, Semaphore
 from dkv.recipes._snapshot import CacheChange, CacheSnapshot, DecodeFailed
 from dkv.recipes._work_queue.blocking import Job, Worker, WorkQueue
 from dkv.recipes._work_queue.job import AsyncJob
+from dkv.recipes._work_queue.listing import JobInfo
 from dkv.recipes._work_queue.queue import AsyncWorkQueue
+from dkv.recipes._work_queue.status import QueueStatus
 from dkv.recipes._work_queue.worker import AsyncWorker
 
 __all__ = [
@@ -54,9 +56,11 @@ __all__ = [
     "DecodeFailed",
     "Discovery",
     "Job",
+    "JobInfo",
     "LeaderTask",
     "Leadership",
     "Pause",
+    "QueueStatus",
     "ReadWriteLock",
     "Registration",
     "RunNotStarted",

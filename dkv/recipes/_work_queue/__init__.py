@@ -26,4 +26,13 @@ create a second key with a lease, so the job becomes available again by itself i
     worker         calling a handler for each job, in the background
     exchange       acknowledging a worker's jobs and taking the next ones in one write
     blocking       the classes for `Client`
+
+For operators:
+
+    admin           their methods; blocking_admin has those for `Client`
+    view            reading a queue as of one revision
+    status          counting its jobs
+    listing         listing them
+    search          finding the queues below a prefix
+    append          the operation that adds an existing job
 """

@@ -18,6 +18,7 @@ from dkv.recipes._blocking import (
     require_plain_function,
     undo_on_interrupt,
 )
+from dkv.recipes._work_queue.blocking_admin import QueueAdmin
 from dkv.recipes._work_queue.claim import Claim
 from dkv.recipes._work_queue.job import AsyncJob, BaseJob
 from dkv.recipes._work_queue.queue import AsyncWorkQueue
@@ -148,7 +149,7 @@ class _ThreadWorker(AsyncWorker):
         check_has_run(self._function, self._function(job))
 
 
-class WorkQueue:
+class WorkQueue(QueueAdmin):
     """A FIFO queue that delivers each job at least once. Any number of threads can share it.
 
     Example::
@@ -187,7 +188,7 @@ class WorkQueue:
     ) -> None:
         self._background = get_background(kv, self)
         self._kv = kv
-        self._inner = AsyncWorkQueue(
+        self._inner: AsyncWorkQueue = AsyncWorkQueue(
             self._background.kv,
             name,
             ttl=ttl,

@@ -3,10 +3,8 @@
 from contextlib import suppress
 
 from dkv.client import AsyncClient, Compacted, Do, If, Outcome
-from dkv.recipes._work_queue.keys import JobKeys, QueueKeys
+from dkv.recipes._work_queue.keys import WAITING_CLAIM, JobKeys, QueueKeys
 
-# Before dkv 2.0, a retry waited under a claim with this value, which no worker holds.
-WAITING_CLAIM = b"waiting for a retry"
 # No job has a longer id, and its keys could be too long for a request.
 _MAX_ID_BYTES = 85
 

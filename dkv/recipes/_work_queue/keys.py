@@ -28,12 +28,16 @@ empty in that queue's default dead-letter queue.
 
 import re
 from base64 import b32encode
+from functools import cached_property
 from hashlib import sha256
 
 from dkv.client import Code, Invalid
 from dkv.recipes._base import Key, name_prefix, to_bytes, to_text
 
+# Before dkv 2.0, a retry waited under a claim with this value, which no worker holds.
+WAITING_CLAIM = b"waiting for a retry"
 _RETRY_SEPARATOR = b"-retry-"
+_DEAD_LETTERS_SUFFIX = "/dead-letters"
 # A key has at most 4,096 bytes. This leaves room for the longest: a dead letter's attempts key.
 _MAX_NAME_BYTES = 4_000
 _MAX_SHOWN_ATTEMPTS = 9_999
@@ -83,13 +87,21 @@ class QueueKeys:
         self.dead_letter_names = prefix + b".dead-letters/"
         self.pause = prefix + b".pause"
         self.idle_lock = prefix + b".idle"
+        # Workers before dkv 2.0 wait on the second.
+        self.worker_locks = (self.idle_lock, prefix + b".workers")
 
     @property
     def default_dead_letter_name(self) -> str:
         """The name of the dead-letter queue, unless the workers choose another."""
-        return f"{self.name}/dead-letters"
+        return self.name + _DEAD_LETTERS_SUFFIX
 
     @property
+    def default_origin(self) -> "QueueKeys | None":
+        """The queue whose default dead-letter queue this is, if its name is that of one."""
+        name = self.name.removesuffix(_DEAD_LETTERS_SUFFIX)
+        return QueueKeys(name + "/") if name and name != self.name else None
+
+    @cached_property
     def origin(self) -> bytes:
         """What marks this queue's jobs in a dead-letter queue that others may share."""
         return hash_name(self.name)[:_ORIGIN_LENGTH]
@@ -115,6 +127,15 @@ class QueueKeys:
             )
         return keys
 
+    def owns(self, letter: "JobKeys") -> bool | None:
+        """Return whether a dead letter comes from this queue, or None if it does not tell."""
+        if origin := letter.dead_origin:
+            return origin == self.origin
+        if letter.queue.name == self.default_dead_letter_name:
+            return True
+        # A letter that has a count of attempts, but no mark, is in its default dead-letter queue.
+        return None if letter.dead_attempts is None else False
+
     def find_job(self, key: bytes) -> "JobKeys | None":
         """Return the keys of the job whose value `key` holds, or None if it is in no lane."""
         for lane in self.lanes:
@@ -139,6 +160,7 @@ class JobKeys:
 
     Attributes:
         queue: The queue's keys.
+        lane: The prefix of the job's key.
         position: The end of the next three keys.
         job: The key of the job's value.
         claim: The key of its claim.
@@ -149,6 +171,7 @@ class JobKeys:
 
     def __init__(self, queue: QueueKeys, lane: bytes, position: bytes) -> None:
         self.queue = queue
+        self.lane = lane
         self.position = position
         self.job = lane + position
         self.claim = queue.claims + position
@@ -195,6 +218,15 @@ class JobKeys:
     def dead_origin(self) -> bytes:
         """`QueueKeys.origin` of the queue that a dead letter comes from, or empty if unmarked."""
         return self._count.partition(b"x")[2]
+
+    @property
+    def position_suffix(self) -> bytes:
+        """What follows ORDER in a new position that keeps the job's count and id."""
+        return b".%b%b%b" % (self._count or b"0", _RETRY_SEPARATOR, self.id)
+
+    def revived(self, queue: QueueKeys) -> "JobKeys":
+        """Return a dead letter's keys as a job without failures, for `build_append`."""
+        return self._moved(queue, queue.queued if self.name else queue.jobs, b"0.0")
 
     def at_back(self, revision: int, failures: int) -> "JobKeys":
         """Return the same job's keys behind all jobs that were added up to `revision`."""

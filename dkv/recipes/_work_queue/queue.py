@@ -18,6 +18,7 @@ from dkv.recipes._base import (
     require_async_client,
     to_bytes,
 )
+from dkv.recipes._work_queue.admin import AsyncQueueAdmin
 from dkv.recipes._work_queue.cancel import cancel_job
 from dkv.recipes._work_queue.claim import Claim, QueueContext, release_all
 from dkv.recipes._work_queue.claim_lease import LeaseSource
@@ -34,7 +35,7 @@ from dkv.recipes._work_queue.worker import AsyncWorker
 _QueueT = TypeVar("_QueueT")
 
 
-class AsyncWorkQueue:
+class AsyncWorkQueue(AsyncQueueAdmin):
     """The asynchronous version of `WorkQueue`. Any number of tasks can share one object.
 
     Args:
@@ -69,11 +70,11 @@ class AsyncWorkQueue:
             check_count("max_attempts", max_attempts)
         check_delay("retry_delay", retry_delay)
         check_delay("max_retry_delay", max_retry_delay)
-        self._kv = kv
-        self._keys = QueueKeys(name)
+        keys = QueueKeys(name)
+        super().__init__(kv, keys, keys.dead_letters(dead_letter_queue))
         self._ttl = ttl
         self._policy = RetryPolicy(
-            max_attempts, retry_delay, max_retry_delay, self._keys.dead_letters(dead_letter_queue)
+            max_attempts, retry_delay, max_retry_delay, self._dead_letter_keys
         )
         self._pause = RetryPause(kv, f"claim a job from queue {self.name!r}")
         clock = QueueClock(kv, self.name)

@@ -1,0 +1,28 @@
+"""Builds the operation that adds an existing job to the back of a queue."""
+
+from collections.abc import Sequence
+
+from dkv import lowlevel
+from dkv.client import Do
+from dkv.recipes._work_queue.keys import JobKeys
+
+
+def build_append(job: JobKeys, value: bytes, also: Sequence[Do] = ()) -> Do:
+    """Return an operation that adds a job behind all others, and ahead of later puts.
+
+    Args:
+        job: The job's queue, lane, id and count of failures. The cluster assigns its position, so
+            it must not be a delayed job. A unique job reserves its name, which needs feature
+            level 7, unless it is a dead letter.
+        value: The job's value.
+        also: Operations to execute only if the job is added.
+
+    Returns:
+        An operation whose result is False if another job holds the name, and otherwise True.
+    """
+    put = Do.put(job.lane, value, sequential=True, suffix=job.position_suffix)
+    if job.lane == job.queue.jobs or not (name := job.name):
+        return lowlevel.map_result(Do.txn(then=[put, *also]), bool)
+    holders = name[: name.rindex(b"/") + 1]
+    is_free = lowlevel.if_present(holders, is_prefix=True) == 0
+    return lowlevel.map_result(Do.txn([is_free], [Do.put(name, b""), put, *also]), bool)

@@ -1,0 +1,118 @@
+"""Counts a queue's jobs by their state, without reading its backlog."""
+
+from datetime import datetime
+
+from msgspec import Struct
+
+from dkv._pause import Pause, parse_pause
+from dkv.client import AsyncClient, Denied, Item
+from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, parse_due
+from dkv.recipes._work_queue.view import PAGE_KEYS, QueueView, Span, to_time
+
+
+class QueueStatus(Struct, frozen=True):
+    """The state of a queue, as of one revision.
+
+    Attributes:
+        name: The queue's name.
+        waiting: The number of jobs that only lack a worker, including due and interrupted ones.
+        running: The number of jobs that workers hold.
+        delayed: The number of jobs and retries that are not yet due.
+        dead: The number of dead letters, without those that are marked as another queue's in a
+            custom dead-letter queue.
+        oldest_age: Seconds for which the first waiting job has waited, or None if there is none.
+            They count from its due time or its last failure, if it has one.
+        pause: The pause that is in effect, if any.
+        resumed_at: When the latest pause has ended, if that is known.
+        exists: Whether the queue has a job, a dead letter, a pause, or a worker that waits for
+            jobs. If not, it cannot be told from a misspelled name.
+        dead_letter_queues: The names of the queues in which its dead letters were counted.
+        unreadable: The names of further dead-letter queues, which this client may not read.
+    """
+
+    name: str
+    waiting: int
+    running: int
+    delayed: int
+    dead: int
+    oldest_age: float | None
+    pause: Pause | None
+    resumed_at: datetime | None
+    exists: bool
+    dead_letter_queues: tuple[str, ...]
+    unreadable: tuple[str, ...]
+
+
+async def read_status(kv: AsyncClient, keys: QueueKeys, dead_letters: QueueKeys) -> QueueStatus:
+    """Read a queue's status. `dead_letters` is a dead-letter queue that the caller knows of."""
+    view = await QueueView.open(kv, keys, dead_letters)
+    default, *custom = view.dead_letter_queues
+    groups = [
+        view.waiting_spans,
+        [view.later],
+        [Span.under(lane) for lane in default.lanes],
+        [Span.under(lock + b"/") for lock in keys.worker_locks],
+    ]
+    results = iter(
+        await view.read(
+            [span.read(count_only=True, revision=view.revision) for each in groups for span in each]
+            + [span.read(**view.unclaimed_options(1)) for span in view.waiting_spans]
+        )
+    )
+    ready, later, dead, idle = [sum(next(results).count for _span in each) for each in groups]
+    starts_ms = [
+        waiting_since_ms(job, item)
+        for span, page in zip(view.waiting_spans, results, strict=True)
+        for job, item in await view.scan_unclaimed(span, 1, page)
+    ]
+    # A worker whose clock is ahead of this host's may be running a job that is not due here.
+    early = sum((parse_due(position) or 0) > view.now_ms for position in view.running)
+    # A claim outlives a job that is deleted by hand.
+    waiting = max(ready - (len(view.running) - early) - len(view.retrying), len(starts_ms))
+    unreadable = []
+    for queue in custom:
+        try:
+            dead += await _count_letters(view, queue)
+        except Denied:
+            unreadable.append(queue.name)
+    pause, resumed_at = _split_pause(view)
+    return QueueStatus(
+        name=keys.name,
+        waiting=waiting,
+        running=len(view.running),
+        delayed=max(later - early, 0) + len(view.retrying),
+        dead=dead,
+        oldest_age=max(view.now_ms - min(starts_ms), 0) / 1_000 if starts_ms else None,
+        pause=pause,
+        resumed_at=resumed_at,
+        exists=any((ready, later, dead, idle, view.running, pause, unreadable)),
+        dead_letter_queues=tuple(
+            queue.name for queue in view.dead_letter_queues if queue.name not in unreadable
+        ),
+        unreadable=tuple(unreadable),
+    )
+
+
+def waiting_since_ms(job: JobKeys, item: Item) -> int:
+    """Return the Unix time from which a job that is not delayed has been waiting."""
+    return job.due_ms or item.timestamp_ms
+
+
+async def _count_letters(view: QueueView, queue: QueueKeys) -> int:
+    """Count the letters in a custom dead-letter queue. Only their keys tell whose they are."""
+    count = 0
+    for lane in queue.lanes:
+        async for item in view.scan(Span.under(lane), keys_only=True, limit=PAGE_KEYS):
+            letter = JobKeys(queue, lane, item.key[len(lane) :])
+            count += view.keys.owns(letter) is not False
+    return count
+
+
+def _split_pause(view: QueueView) -> tuple[Pause | None, datetime | None]:
+    """Return the pause if it is in effect, or else the time at which it has ended."""
+    if view.pause is None:
+        return None, None
+    pause = parse_pause(view.pause)
+    if pause.until is None or pause.is_active(to_time(view.now_ms)):
+        return pause, None
+    return None, max(pause.until, to_time(view.pause.timestamp_ms))  # See pause.py.
