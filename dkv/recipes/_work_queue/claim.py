@@ -50,7 +50,7 @@ class Claim:
     - That key holds the number of crashes to count if the current claim is interrupted. It starts
       at 0, because the cause may be another job, an outage, or a copy of the queue. Only a
       suspect's `start_attempt` raises it, which a worker calls once the job is its only one.
-    - Every write is conditional on `held`.
+    - Every write is conditional on `held`, or on the lease alone if that gets no further claims.
     - Every way of ending the claim takes its key off the lease, even if the caller is cancelled.
       If a move is rejected, that happens only after the job's delay.
 
@@ -101,9 +101,10 @@ class Claim:
         self._claim_lease = lease
         self._taken = job
         self._has_counted = False
+        self._is_revision_known = True
         self._on_lost: list[Callable[[], object]] = []
         self._owner_process = current_process()
-        lease.add(keys.claim, self._report_loss)
+        lease.add(keys.claim, self)
 
     @property
     def is_inherited(self) -> bool:
@@ -144,6 +145,13 @@ class Claim:
         else:
             self._on_lost.append(callback)
 
+    def report_loss(self) -> None:
+        """Tell the observers that the lease is lost, unless the claim has ended."""
+        if not self.has_ended:
+            self.lost.set()
+            for callback in self._on_lost:
+                callback()
+
     async def start_attempt(self) -> bool:
         """Prepare to run the job. Return False, and end the claim, if it may not run after all."""
         try:
@@ -178,13 +186,13 @@ class Claim:
 
     def acknowledging(self) -> AbstractContextManager[None]:
         """Enclose the calls of `send_ack`, which may revoke the lease, until one has an outcome."""
-        return self.lease.revoking() if self._claim_lease.has_last_claim else nullcontext()
+        return self.lease.revoking() if self._claim_lease.ends_with(self) else nullcontext()
 
     async def send_ack(self, operations: Iterable[Do]) -> bool:
         """Remove the job in one transaction with other writes. Return whether it was held."""
         name = self.keys.name
         removal = self.build_removal()
-        if ends_lease := self._claim_lease.has_last_claim:
+        if ends_lease := self._claim_lease.ends_with(self):
             removal.append(Do.lease_revoke(self.lease))
         # The name is freed first, so that the operations can put a successor under it.
         then = [*([Do.delete(name)] if name else ()), *operations, Do.txn(then=removal)]
@@ -235,18 +243,20 @@ class Claim:
         # Writing the claim again admits the new key to the quota's margin.
         holder = lowlevel.default_lock_value(self._kv)
         writes = [Do.put(keys.claim, holder, lease=self.lease), Do.put(keys.attempts, _SUSPECT)]
-        with suppress(Rejected), self._claim_lease.request():
-            try:
-                outcome = await self.lease.transact([self.held], writes)
-            except Rejected:
-                raise
-            except BaseException:
-                self._leave()  # Its revision is not known, so the lease has to release it.
-                raise
-            if outcome:
-                self.revision = outcome.store_revision
-            else:
-                self._leave(is_clean=False)
+        try:
+            outcome = await self.lease.transact([self.held], writes)
+        except Rejected:
+            return
+        except (RequestError, asyncio.CancelledError):
+            # The release must go by the lease, which therefore must not take the job again.
+            self._is_revision_known = False
+            self._claim_lease.close()
+            await self.release()
+            raise
+        if outcome:
+            self.revision = outcome.store_revision
+        else:
+            self._leave(is_clean=False)
 
     async def _move_to_back(self, failures: int, delay: float) -> None:
         at_back = self.keys.at_back(self.revision, failures)
@@ -270,10 +280,14 @@ class Claim:
         queue = self.policy.dead_letter_queue
         letter = keys.as_dead_letter(queue, self.revision, failures)
         move = f"{keys.description} to dead-letter queue {queue.name!r}"
-        await dead_letters.register_queue(self._kv, keys.queue, queue)
-        if reason:
-            reason = replace(reason, time_ms=self._clock.now_ms())
-            await dead_letters.record_reason(self._kv, self.held, letter, reason)
+        try:
+            await dead_letters.register_queue(self._kv, keys.queue, queue)
+            if reason:
+                reason = replace(reason, time_ms=self._clock.now_ms())
+                await dead_letters.record_reason(self._kv, self.held, letter, reason)
+        except asyncio.CancelledError:
+            await self.release()
+            raise
         try:
             if await self._move(letter):
                 logger.error("moved %s: attempt %d failed or was interrupted", move, failures)
@@ -333,7 +347,10 @@ class Claim:
         try:
             while outcome is None:
                 try:
-                    outcome = await self._kv.txn([self.held], operations)
+                    if self._is_revision_known:
+                        outcome = await self._kv.txn([self.held], operations)
+                    else:
+                        outcome = await self.lease.undo([self.has_lease], operations)
                 except TRANSIENT_ERRORS as error:
                     await pause.after(error)
             pause.record_success()
@@ -347,13 +364,7 @@ class Claim:
         self.has_ended = True
         if not is_clean:
             self._claim_lease.close()
-        self._claim_lease.remove(self.keys.claim, self._report_loss)
-
-    def _report_loss(self) -> None:
-        if not self.has_ended:
-            self.lost.set()
-            for callback in self._on_lost:
-                callback()
+        self._claim_lease.remove(self.keys.claim, self)
 
 
 async def release_all(kv: AsyncClient, claims: Iterable[Claim]) -> None:

@@ -7,10 +7,10 @@ After any doubt, the lease therefore gets no further claims, and the unknown one
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Protocol
 
 from dkv import _timers, lowlevel
-from dkv.client import AsyncClient, Code, Do, If, Rejected, RequestError
+from dkv.client import AsyncClient, Code, Do, If, Item, Rejected, RequestError
 from dkv.recipes._base import TRANSIENT_ERRORS, RetryPause, logger
 from dkv.recipes._work_queue.keys import QueueKeys
 
@@ -33,6 +33,15 @@ def start_cleanup(
         return asyncio.create_task(work())
 
 
+class _Holder(Protocol):
+    """What a lease needs of a `Claim`."""
+
+    revision: int
+    has_ended: bool
+
+    def report_loss(self) -> None: ...
+
+
 class ClaimLease:
     """A lease that `take` grants. Once it is closed, it ends with its last claim.
 
@@ -51,8 +60,7 @@ class ClaimLease:
         self.is_granted = False
         self._kv = kv
         self._queue = queue
-        # For the key of each claim, what to call if that is lost.
-        self._holders: dict[bytes, Callable[[], None]] = {}
+        self._holders: dict[bytes, _Holder] = {}
         self._request_count = 0
         self._is_open = True
         self._is_in_doubt = False
@@ -65,21 +73,21 @@ class ClaimLease:
         """Whether a `take` may add claims to the granted lease."""
         return self._is_open and len(self._holders) < _MAX_CLAIMS and self.lease.remaining > 0
 
-    @property
-    def has_last_claim(self) -> bool:
-        """Whether the lease is of no further use once one claim has ended."""
-        return not self._is_open and len(self._holders) == 1 and not self._request_count
+    def ends_with(self, holder: _Holder) -> bool:
+        """Return whether the lease is of no further use once this claim has ended."""
+        is_final = not self._is_open and not self._request_count
+        return is_final and len(self._holders) == 1 and holder in self._holders.values()
 
-    def add(self, key: bytes, on_lost: Callable[[], None]) -> None:
+    def add(self, key: bytes, holder: _Holder) -> None:
         """Keep the lease for a new claim."""
         # After a rollback of the cluster, a worker can get a job that it is already running.
-        if report_loss := self._holders.get(key):
-            report_loss()
-        self._holders[key] = on_lost
+        if earlier := self._holders.get(key):
+            earlier.report_loss()
+        self._holders[key] = holder
 
-    def remove(self, key: bytes, on_lost: Callable[[], None]) -> None:
+    def remove(self, key: bytes, holder: _Holder) -> None:
         """Note that the claim with these arguments of `add` has ended."""
-        if self._holders.get(key) == on_lost:
+        if self._holders.get(key) is holder:
             del self._holders[key]
             self._settle()
 
@@ -166,8 +174,8 @@ class ClaimLease:
         # This changes nothing, but no earlier request is applied after it.
         await self.lease.undo((), [Do.delete(self._queue.claims + b"-")])
         claims = self._kv.list(self._queue.claims, keys_only=True, consistency="linearizable")
-        keys = [claim.key async for claim in claims if claim.lease == self.lease.id]
-        undos = [self._build_undo(key) for key in keys if key not in self._holders]
+        own = [claim async for claim in claims if claim.lease == self.lease.id]
+        undos = [self._build_undo(claim.key) for claim in own if self._is_unknown(claim)]
         results = await asyncio.gather(
             *[self._kv.txn(then=[undo]) for undo in undos], return_exceptions=True
         )
@@ -175,14 +183,19 @@ class ClaimLease:
             if isinstance(result, BaseException):
                 raise result
 
+    def _is_unknown(self, claim: Item) -> bool:
+        holder = self._holders.get(claim.key)
+        # A job can be taken again before the response to its release has arrived.
+        return not holder or (holder.has_ended and holder.revision != claim.mod_revision)
+
     def _build_undo(self, key: bytes) -> Do:
         # A claim that has replaced an interrupted one must leave that mark behind.
         undo = Do.txn([If.version(key) == 1], [Do.delete(key)], [Do.put(key, b"")])
         return Do.txn([If.lease(key) == self.lease.id], [undo])
 
     def _report_loss(self) -> None:
-        for report_loss in list(self._holders.values()):
-            report_loss()
+        for holder in list(self._holders.values()):
+            holder.report_loss()
         self.close()
 
 

@@ -3,6 +3,9 @@
 A worker that finds no job waits for a lock. Only the lock's holder watches the queue, so a new job
 does not wake every idle worker (the herd effect; Hunt et al., "ZooKeeper", §2.4). The lock only
 saves work: it is `take` that gives each job to one worker at a time.
+
+A worker whose clock is wrong would keep due jobs from the others, so it waits without the lock.
+During a pause all do, because no `take` then checks their clocks. They watch only the pause's key.
 """
 
 import math
@@ -38,10 +41,9 @@ async def take_in_turn(
         wants_jobs: Returns whether the caller has room for another job.
         deadline: The time from `_timers.now` at which to stop.
     """
-    kv, keys, ttl, _policy, clock = taker.context
-    # With a wrong clock, the holder would keep due jobs from the other workers.
+    kv, keys, ttl, _policy, _clock = taker.context
     permit = None
-    if not clock.skew_ms:
+    if _may_hold_lock(taker):
         permit = await kv.lock(keys.idle_lock, ttl=ttl).acquire(time_left(deadline))
         if permit is None:
             return
@@ -49,7 +51,11 @@ async def take_in_turn(
     try:
         while wants_jobs() and time_left(deadline) != 0:
             batch = await take()
-            may_wait = clock.skew_ms if permit is None else permit.remaining and not clock.skew_ms
+            may_wait = (
+                (permit is not None and permit.remaining)
+                if _may_hold_lock(taker)
+                else permit is None
+            )
             if not may_wait or (batch.claims and _timers.now() > turn_end):
                 return
             if wants_jobs() and not batch.has_more:
@@ -60,12 +66,17 @@ async def take_in_turn(
             await permit.release()
 
 
+def _may_hold_lock(taker: Taker) -> bool:
+    return not taker.context.clock.skew_ms and not taker.is_paused
+
+
 async def _wait_for_change(taker: Taker, batch: Batch, deadline: float) -> None:
     """Return when a job may have become available since a batch, or at the deadline."""
     kv = taker.context.kv
     keys = taker.context.keys
     wake_at = batch.wake_at
-    async with kv.watch(prefix=keys.all, revision=batch.revision + 1) as watch:
+    prefix = keys.pause if batch.is_paused else keys.all
+    async with kv.watch(prefix=prefix, revision=batch.revision + 1) as watch:
         while True:
             seconds = time_left(deadline)
             if wake_at < math.inf:
@@ -76,7 +87,7 @@ async def _wait_for_change(taker: Taker, batch: Batch, deadline: float) -> None:
             events = await watch.batch(seconds)
             if any(event.key == keys.pause for event in events):
                 return
-            for due_ms in () if batch.is_paused else _list_offers(keys, events):
+            for due_ms in _list_offers(keys, events):
                 if due_ms is None:
                     return
                 wake_at = min(wake_at, taker.wake_time(due_ms))

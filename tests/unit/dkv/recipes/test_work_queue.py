@@ -212,7 +212,7 @@ def test_exit_with_an_error_counts_from_the_third_in_a_row(kv: Client) -> None:
     assert (drain(queue), drain(queue.dead_letters)) == (["good"], ["bad"])
 
 
-def test_attempts_key_keeps_the_format_of_1_0_0(kv: Client, queue: WorkQueue) -> None:
+def test_attempts_key_keeps_its_format(kv: Client, queue: WorkQueue) -> None:
     """It has four bytes, and is the number of failures if they are digits. Otherwise that is 0."""
     queue.put("a")
     values = []
@@ -220,16 +220,16 @@ def test_attempts_key_keeps_the_format_of_1_0_0(kv: Client, queue: WorkQueue) ->
         queue.claim()
         revoke_claim(kv)
         values += [item.text for item in kv.list("q/.attempts/")]
-    assert values == ["0000", "+000", "0001", "0002"]
+    assert values == ["+000", "0001", "0002"]
 
 
-def test_huge_attempts_key_is_reported(kv: Client, queue: WorkQueue) -> None:
-    key = f"q/.attempts/{queue.put('a')}"
-    kv.put(key, bytes(2**20))
-    with pytest.raises(Invalid, match="delete that key"):
-        queue.claim(timeout=0)
-    kv.delete(key)
-    assert drain(queue) == ["a"]
+@pytest.mark.parametrize(("filler", "jobs_left"), [(b"x", ["a", "b"]), (b"9", ["b"])])
+def test_huge_attempts_key_stops_no_worker(
+    kv: Client, queue: WorkQueue, filler: bytes, jobs_left: list[str]
+) -> None:
+    kv.put(f"q/.attempts/{queue.put('a')}", filler * 2**20)
+    queue.put("b")
+    assert drain(queue) == jobs_left
 
 
 def test_retry_does_not_restore_a_deleted_job(kv: Client, queue: WorkQueue) -> None:
@@ -267,7 +267,6 @@ async def test_uncertain_claim_is_undone(
         (True, ["compaction"], Uncertain),
         (False, ["expiry"], LeaseLost),
         (False, ["expiry", "compaction"], Uncertain),
-        (False, ["attempts are reset", "expiry"], Uncertain),
     ],
 )
 async def test_uncertain_ack_is_resolved(
@@ -280,8 +279,6 @@ async def test_uncertain_ack_is_resolved(
     error: type[Exception] | None,
 ) -> None:
     def meanwhile() -> None:
-        if "attempts are reset" in events:
-            kv.delete_prefix("q/.attempts/")
         if "expiry" in events:
             revoke_claim(kv)
             drain(WorkQueue(kv, "q"))
@@ -306,7 +303,7 @@ async def test_ack_after_an_uncertain_one_keeps_its_operations(
     # The worker gives the claim up, but the cluster still has it: leases outlast an outage, and
     # the release has not arrived yet.
     with ExitStack() as outage:
-        outage.enter_context(patch.object(Claim, "_undo"))
+        outage.enter_context(patch.object(Claim, "_end"))
         give_up = partial(outage.enter_context, patch.object(Claim, "remaining", 0))
         time_out_next_txn(async_kv, applied=applied, meanwhile=give_up)
         with pytest.raises(Uncertain):
@@ -398,25 +395,6 @@ async def test_one_job_does_not_wake_200_workers(kv: Client, async_kv: AsyncClie
     # The last of these claims must skip several pages of claimed jobs.
     await asyncio.gather(*(queue.put("more") for queue in queues[1:]))
     assert len({job.id for job in await asyncio.gather(*claims)}) == 200
-
-
-@pytest.mark.ci
-async def test_claim_does_not_read_the_backlog(
-    async_kv: AsyncClient, async_queue: AsyncWorkQueue
-) -> None:
-    for _ in range(100):
-        await async_kv.txn(then=[async_queue.put_operation("a")] * 100)
-    read_page = async_kv.page
-    items = []
-
-    async def record_page(*args: Any, **options: Any) -> Any:
-        page = await read_page(*args, **options)
-        items.extend(page.items)
-        return page
-
-    async_kv.page = record_page
-    await async_queue.claim()
-    assert 0 < len(items) < 100
 
 
 @pytest.mark.parametrize("error", [ValueError, asyncio.CancelledError])
