@@ -30,7 +30,7 @@ from dkv.recipes._base import AsyncBackgroundRecipe, check_count, to_bytes
 from dkv.recipes._blocking import run_into_future
 from dkv.recipes._scheduled_task.changes import ChangeFeed
 from dkv.recipes._scheduled_task.entry_list import EntryList
-from dkv.recipes._scheduled_task.task import Slots
+from dkv.recipes._scheduled_task.slots import Slot, Slots
 
 __all__ = ["Scheduler"]
 
@@ -200,9 +200,9 @@ class _SendPool:
     """
 
     def __init__(self, background: lowlevel.BackgroundRunner, pool_limit: int | None) -> None:
-        healthy = asyncio.Lock()
+        healthy = Slot()
         # With only one connection, a second send would wait for it after its claim.
-        self.slots = Slots(healthy, failing=healthy if pool_limit == 1 else asyncio.Lock())
+        self.slots = Slots(healthy, failing=healthy if pool_limit == 1 else Slot())
         self._threads = [_SendThread(background) for _ in set(self.slots)]
 
     async def send(

@@ -5,7 +5,7 @@ recipes in `dkv.recipes` need nothing else. See docs/reference/lowlevel.md.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from dkv import _timers
@@ -13,7 +13,7 @@ from dkv._limits import MAX_TAKE_KEYS
 from dkv._prefixes import check_prefix
 from dkv._protocol import ops
 from dkv._protocol.results import TakenKey, TakeResult
-from dkv.client import AsyncClient, AsyncElection, AsyncLeaderPermit, Client, Compare, Item
+from dkv.client import AsyncClient, Client
 from dkv.client._blocking.background_thread import BackgroundRunner
 from dkv.client._lease import AsyncLease, AsyncLossEvent, TxnLease
 from dkv.client._loop_driver import LoopDriver
@@ -42,7 +42,6 @@ __all__ = [
     "sleep_step",
     "sleep_until",
     "take",
-    "try_campaign",
     "txn_lease",
     "wall_time",
 ]
@@ -180,29 +179,6 @@ def txn_lease(
         Invalid: `ttl` is out of range.
     """
     return TxnLease(kv, _find_driver(kv), ttl, on_lost)
-
-
-async def try_campaign(
-    election: AsyncElection, value: str | bytes, when: Iterable[Compare]
-) -> tuple[AsyncLeaderPermit, Item] | None:
-    """Try once to become the leader, in a single request that also checks conditions.
-
-    Unlike `campaign` with a timeout of 0, this does not look first. So it costs two writes if the
-    conditions hold and somebody else leads.
-
-    Args:
-        election: The election.
-        value: The value to publish as the leader.
-        when: The conditions. If one is false, no key is written.
-
-    Returns:
-        The permit, which the caller must release, and its key, whose timestamp tells the cluster's
-        time. None if a condition is false, somebody else leads, or the response was lost.
-
-    Raises:
-        Rejected: The request was not applied.
-    """
-    return await election._try_campaign(value, when)
 
 
 def _find_driver(kv: object) -> LoopDriver:

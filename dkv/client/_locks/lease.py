@@ -1,6 +1,6 @@
 """The lease of one contender for a lock."""
 
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -11,7 +11,7 @@ from dkv.client._lease import AsyncLease
 from dkv.client._locks.contenders import contender_key
 from dkv.client._loop_driver import LoopDriver
 from dkv.client._results import Outcome
-from dkv.client._txn import Compare, Do
+from dkv.client._txn import Do
 from dkv.client._watch import SharedPolls
 
 
@@ -55,9 +55,9 @@ class ContenderLease(AsyncLease):
         self._lock_description = spec.description
         self._purpose = f"place in the queue for {spec.description}"
 
-    async def grant(self, *then: Do, when: Iterable[Compare] = ()) -> Outcome:
+    async def grant(self, *then: Do) -> Outcome:
         """Grant the lease in one transaction with other operations, and begin to renew it."""
-        return await self._grant(*then, when=when)
+        return await self._grant(*then)
 
     def hold_lock(self, guard: Callable[[], Coroutine[Any, Any, None]], delay_s: float) -> None:
         """Note that the key is first, and start `guard` after a delay. Its end loses the lease."""

@@ -5,7 +5,7 @@
 
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable
 from typing import TypeVar
 
 from dkv import _timers
@@ -21,7 +21,6 @@ from dkv.client._locks.permit import AsyncBaseLock, AsyncPermit, wait_seconds
 from dkv.client._locks.queue import LockQueue
 from dkv.client._results import Event
 from dkv.client._tracing import trace_acquisition
-from dkv.client._txn import Compare
 from dkv.client._watch import RETRY_DELAY_S, AsyncWatch
 
 PermitT = TypeVar("PermitT", bound=LockPermit)
@@ -69,19 +68,6 @@ class _Acquirer:
                 return None
             transient_errors = _OUTAGE_ERRORS
             await _timers.sleep(RETRY_DELAY_S)
-
-    async def lead_if(
-        self, value: Key, when: Iterable[Compare]
-    ) -> tuple[AsyncLeaderPermit, Item] | None:
-        """Try once, as `lowlevel.try_campaign` describes."""
-        permit = AsyncLeaderPermit(self._spec, math.inf, self._retry_log)
-        try:
-            item = await permit._acquire_if(as_bytes(value), when)
-        except (LeaseLost, Uncertain) as error:
-            self._retry_log.record_failure(error)
-            await _timers.sleep(RETRY_DELAY_S)
-            return None
-        return (permit, item) if item else None
 
 
 class AsyncLock(AsyncBaseLock):
@@ -160,13 +146,6 @@ class AsyncElection:
         if permit is not None:
             permit._hand_out(self._on_lost)
         return permit
-
-    async def _try_campaign(
-        self, value: Key, when: Iterable[Compare]
-    ) -> tuple[AsyncLeaderPermit, Item] | None:
-        if won := await self._acquirer.lead_if(value, when):
-            won[0]._hand_out(self._on_lost)
-        return won
 
     @async_guard
     async def lead(self, value: Key) -> AsyncIterator[AsyncLeaderPermit]:

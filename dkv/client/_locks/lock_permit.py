@@ -13,13 +13,13 @@ left.
 
 import asyncio
 import math
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable
 from contextlib import suppress
 
 from dkv import _timers
 from dkv._errors import Code, Compacted, LeaseLost, RequestError, Unavailable
 from dkv._protocol import ops
-from dkv._protocol.results import Item, WatchResult
+from dkv._protocol.results import WatchResult
 from dkv._retry_log import RetryLog
 from dkv.client._concurrency.tasks import start_task
 from dkv.client._engine.calls import Key, as_bytes
@@ -153,32 +153,13 @@ class LockPermit(AsyncPermit):
                 async with _timers.timeout(self._request_timeout()):
                     self._was_acquired = await self._wait_for_turn(joined, deadline)
         finally:
-            await self._hold_or_leave()
-        return self._was_acquired
-
-    async def _acquire_if(self, value: bytes, when: Iterable[Compare]) -> Item | None:
-        """Try once, in one request. Return this contender's item if it has become first."""
-        key = self._position.key
-        operations = Do.put(key, value, lease=self._lease), Do.get(key), self._queue.summary()
-        joined = None
-        try:
-            joined = await self._lease.grant(*operations, when=when)
-            if joined:
-                self.token = self._position.token = joined.store_revision
-                is_first = await self._find_predecessor(joined) is None
-                self._was_acquired = is_first and bool(self.remaining)
-        finally:
-            if joined is None or joined.succeeded:  # False conditions leave nothing to revoke.
-                await self._hold_or_leave()
-        return joined.results[-2] if self._was_acquired else None
-
-    async def _hold_or_leave(self) -> None:
+            if not self._was_acquired:
+                lease.start_revoke()
+                await lease.wait_for_revoke(_REVOKE_TIMEOUT_S)
         if self._was_acquired:
             self._retry_log.record_success()
-            self._lease.hold_lock(self._watch_own_key, _OWN_KEY_WATCH_DELAY_S)
-        else:
-            self._lease.start_revoke()
-            await self._lease.wait_for_revoke(_REVOKE_TIMEOUT_S)
+            lease.hold_lock(self._watch_own_key, _OWN_KEY_WATCH_DELAY_S)
+        return self._was_acquired
 
     def _request_timeout(self) -> float | None:
         """Convert the requests' deadline to a positive timeout, or to None if it is infinite."""

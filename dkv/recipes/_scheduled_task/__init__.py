@@ -18,6 +18,7 @@ record, and its claim fails if they have changed since.
     task         the loop that follows the plan, and calls the function
     task_log     that loop's messages and warnings
     changes      the watch that wakes that loop
+    slots        taking turns with the other tasks of a process, for the Celery scheduler
     control      pausing, resuming and triggering a task
     blocking     the classes for `Client`
     entry_list   which tasks an application has, for the Celery scheduler

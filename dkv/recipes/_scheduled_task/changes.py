@@ -6,21 +6,22 @@ and the conditions of the task's writes keep it safe.
 
 import asyncio
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 
 from dkv import lowlevel
 from dkv.client import AsyncClient, Compacted, Event, RequestError
 from dkv.recipes._base import AsyncBackgroundRecipe, RetryPause, to_text
-from dkv.recipes._scheduled_task.keys import CONTROLS, RUN_LOCK
+from dkv.recipes._scheduled_task.keys import CONTROLS, RUN_LOCK, START_LOCK
 
 
 class TaskChanges:
-    """The latest revisions at which the keys of one task are known to have changed."""
+    """The latest revisions at which the locks or controls of one task are known to have changed."""
 
     def __init__(self, kv: AsyncClient) -> None:
         self._kv = kv
-        self._sleep: asyncio.Task[None] | None = None
+        self._wake: Callable[[], object] = lambda: None
         self.reset()
 
     def reset(self) -> None:
@@ -29,22 +30,29 @@ class TaskChanges:
         self._control_revision = 0.0
 
     def note(self, revision: float, *, is_control: bool) -> None:
-        """Record a change. That of a pause or request also ends `sleep_until`."""
+        """Record a change of a lock, or else of a pause or request."""
         self._revision = max(self._revision, revision)
         if is_control:
             self._control_revision = max(self._control_revision, revision)
-            if self._sleep:
-                self._sleep.cancel()
+        self._wake()
 
     def has_changed_since(self, revision: int) -> bool:
         """Return whether a read at this revision is known to be outdated."""
         return self._revision > revision
 
+    async def wait_for_change(self, revision: int) -> None:
+        """Wait until a lock, pause or request has changed after `revision`."""
+        while not self.has_changed_since(revision):
+            changed = asyncio.Event()
+            self._wake = changed.set
+            await changed.wait()
+
     async def sleep_until(self, end: datetime | None, revision: int) -> None:
         """Wait for a time, if any, or until a pause or request has changed after `revision`."""
         end_s = end.timestamp() if end else math.inf
         while self._control_revision <= revision and lowlevel.wall_time(self._kv) < end_s:
-            sleep = self._sleep = asyncio.create_task(lowlevel.sleep_until(self._kv, end_s))
+            sleep = asyncio.create_task(lowlevel.sleep_until(self._kv, end_s))
+            self._wake = sleep.cancel
             try:
                 await asyncio.wait([sleep])
             finally:
@@ -56,8 +64,7 @@ class ChangeFeed(AsyncBackgroundRecipe):
 
     Args:
         kv: The client.
-        prefix: It must cover the pauses and requests of those tasks. If it also covers their
-            records and locks, they are spared the turns that another replica has already taken.
+        prefix: It must cover the locks, pauses and requests of those tasks.
     """
 
     def __init__(self, kv: AsyncClient, prefix: bytes) -> None:
@@ -75,7 +82,7 @@ class ChangeFeed(AsyncBackgroundRecipe):
 
     async def follow(self) -> None:
         """Pass on the changes until cancelled. This is an alternative to `start`."""
-        pause = RetryPause(self._kv, f"watch {to_text(self._prefix)!r} for pauses and requests")
+        pause = RetryPause(self._kv, f"watch the keys under {to_text(self._prefix)!r}")
         while True:
             try:
                 with suppress(Compacted):
@@ -95,5 +102,5 @@ class ChangeFeed(AsyncBackgroundRecipe):
         folder = event.key.rpartition(b"/")[0]
         name, _, part = folder.rpartition(b"/")
         is_control = part + b"/" == CONTROLS
-        if changes := self._tasks.get(name if is_control or part == RUN_LOCK else event.key):
+        if (is_control or part in (RUN_LOCK, START_LOCK)) and (changes := self._tasks.get(name)):
             changes.note(event.mod_revision, is_control=is_control)

@@ -27,7 +27,7 @@ from dkv.recipes._base import (
     to_text,
 )
 from dkv.recipes._permit import wait_for_change
-from dkv.recipes._scheduled_task.keys import PAUSES, REQUESTS, RUN_LOCK
+from dkv.recipes._scheduled_task.keys import CONTROL_MARKER, PAUSES, REQUESTS, RUN_LOCK
 from dkv.recipes._scheduled_task.record import RecordStore, StoredRecord
 
 _DEFAULT_TIMEOUT_S = 30.0
@@ -135,7 +135,8 @@ class AsyncScheduleControl:
         await self._read()
         async with self._kv.lease(_REQUEST_TTL_S) as lease:
             key = b"%b%b%x" % (self._prefix, REQUESTS, lease.id)
-            revision = (await self._kv.put(key, b"", lease=lease)).mod_revision
+            puts = [Do.put(key, b"", lease=lease), self._mark_change()]
+            revision = (await self._kv.txn(then=puts)).store_revision
             try:
                 if timeout is None:
                     await self._wait_for_earlier_holder(revision)
@@ -145,6 +146,9 @@ class AsyncScheduleControl:
                 return await self._settle(key, revision)
             except Rejected as error:
                 raise self._unknown_outcome(error.code, str(error)) from None
+
+    def _mark_change(self) -> Do:
+        return Do.put(self._prefix + CONTROL_MARKER, b"")
 
     def _now(self) -> datetime:
         return datetime.fromtimestamp(lowlevel.wall_time(self._kv), UTC)
@@ -177,11 +181,13 @@ class AsyncScheduleControl:
         ][-_MAX_EARLIER_PAUSES:]
         deletions = [Do.delete(item.key) for item in earlier if item not in needed]
         # The record may change meanwhile, or else a busy task could never be paused.
-        conditions = [
-            If.exists(self._prefix[:-1]),
-            If.all(self._prefix + PAUSES).mod_revision < stored.store_revision + 1,
+        conditions = [If.exists(self._prefix[:-1]), self._store.has_same_controls(stored)]
+        operations = [
+            *deletions,
+            self._mark_change(),
+            Do.put(key, encode_pause(pause)),
+            Do.get(key),
         ]
-        operations = [*deletions, Do.put(key, encode_pause(pause)), Do.get(key)]
         outcome = await self._kv.txn(conditions, operations)
         return parse_pause(outcome.results[-1]) if outcome else None
 

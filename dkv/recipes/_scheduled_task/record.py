@@ -7,7 +7,7 @@ from dkv._pause import parse_pause
 from dkv._schedule_record import Attempt, Record, encode_attempt, encode_record, parse_record
 from dkv.client import AsyncClient, Code, Compare, Do, If, Invalid, Item
 from dkv.recipes._base import to_text
-from dkv.recipes._scheduled_task.keys import CONTROLS, PAUSES, REQUESTS, RUN_LOCK
+from dkv.recipes._scheduled_task.keys import CONTROL_MARKER, CONTROLS, PAUSES, REQUESTS, RUN_LOCK
 from dkv.recipes._scheduled_task.planner import Controls
 
 
@@ -20,7 +20,7 @@ class StoredRecord(NamedTuple):
         store_revision: The revision of the read.
         pause_items: The keys of the pauses, oldest first.
         request: The key of the oldest request that no replica has taken up.
-        may_be_locked: Whether there is any key under the lock of the runs.
+        holder: A key that holds or awaits the lock of the runs, if any.
     """
 
     record: Record | None
@@ -28,7 +28,7 @@ class StoredRecord(NamedTuple):
     store_revision: int
     pause_items: tuple[Item, ...] = ()
     request: Item | None = None
-    may_be_locked: bool = False
+    holder: Item | None = None
 
     @property
     def controls(self) -> Controls:
@@ -43,13 +43,14 @@ class RecordStore:
         self._kv = kv
         self._key = key
         self._prefix = key + b"/"
+        self._lock_prefix = self._prefix + RUN_LOCK + b"/"
 
     async def read(self) -> StoredRecord:
         """Read the task's keys. Raise `Invalid` if that of the record holds anything else."""
         reads = [
             Do.get(self._key),
             Do.list(self._prefix + CONTROLS, full=True),
-            Do.list(self._prefix + RUN_LOCK + b"/", keys_only=True, limit=1),
+            Do.list(self._lock_prefix, full=True),
         ]
         with before_write():
             outcome = await self._kv.txn(then=reads, consistency="linearizable")
@@ -68,30 +69,36 @@ class RecordStore:
             outcome.store_revision,
             tuple(each for each in controls.items if each.key.startswith(self._prefix + PAUSES)),
             min(requests, key=lambda request: request.mod_revision, default=None),
-            bool(contenders.items),
+            next(filter(self._is_contender, contenders.items), None),
         )
+
+    def _is_contender(self, item: Item) -> bool:
+        return bool(item.lease) and item.key == b"%b%x" % (self._lock_prefix, item.lease)
 
     def _is_open_request(self, item: Item) -> bool:
         # A key without a lease is a copy, for which nobody waits.
         return item.key.startswith(self._prefix + REQUESTS) and bool(item.lease) and not item.value
 
-    def is_unchanged(self, stored: StoredRecord) -> list[Compare]:
-        """Return the conditions that the record, pauses and request are still as they were read."""
-        conditions = [
-            If.mod_revision(self._key) == stored.mod_revision,
-            If.all(self._prefix + CONTROLS).mod_revision < stored.store_revision + 1,
-        ]
-        return [*conditions, If.exists(stored.request.key)] if stored.request else conditions
-
     async def write(self, record: Record, stored: StoredRecord, *conditions: Compare) -> bool:
         """Replace what was read, and return False if it has changed or a condition is false."""
-        operations = [Do.put(self._key, encode_record(record))]
-        if stored.request and (claim := _find_new_trigger(stored.record, record)):
-            operations.append(Do.put(stored.request.key, encode_attempt(claim), ignore_lease=True))
-        return bool(await self._kv.txn([*self.is_unchanged(stored), *conditions], operations))
+        is_unchanged = [If.mod_revision(self._key) == stored.mod_revision]
+        is_unchanged.append(self.has_same_controls(stored))
+        operations = [self._put(record)]
+        if (request := stored.request) and (claim := _find_new_trigger(stored.record, record)):
+            is_unchanged.append(If.mod_revision(request.key) == request.mod_revision)
+            operations.append(Do.put(request.key, encode_attempt(claim), lease=request.lease))
+        return bool(await self._kv.txn([*is_unchanged, *conditions], operations))
 
-    async def finish(self, attempt: Attempt, before_claim: StoredRecord) -> None:
+    def has_same_controls(self, stored: StoredRecord) -> Compare:
+        """Return the condition that no pause or request has been written since a read."""
+        return If.mod_revision(self._prefix + CONTROL_MARKER) < stored.store_revision + 1
+
+    async def finish(self, attempt: Attempt, before_claim: StoredRecord, claimed: Record) -> None:
         """Store an attempt's outcome, if the record names that attempt. This needs no lock."""
+        # The record is nearly always still as it was claimed, which saves a read.
+        is_as_claimed = If.value(self._key) == encode_record(claimed)
+        if await self._kv.txn([is_as_claimed], [self._put(claimed.with_outcome(attempt))]):
+            return
         while (record := (stored := await self.read()).record) is not None:
             recorded = record.counterpart_of(attempt)
             if recorded == attempt:
@@ -102,8 +109,11 @@ class RecordStore:
                 return
             # If the claim is still on its way, writing the same record again makes it fail.
             is_unchanged = If.mod_revision(self._key) == stored.mod_revision
-            if await self._kv.txn([is_unchanged], [Do.put(self._key, encode_record(record))]):
+            if await self._kv.txn([is_unchanged], [self._put(record)]):
                 return
+
+    def _put(self, record: Record) -> Do:
+        return Do.put(self._key, encode_record(record))
 
 
 def _find_new_trigger(before: Record | None, after: Record) -> Attempt | None:

@@ -7,10 +7,9 @@ cannot interrupt it between a claim and its outcome.
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -20,15 +19,17 @@ from dkv._failures import is_failure
 from dkv._schedule_record import Attempt, Record
 from dkv.client import (
     AsyncClient,
+    AsyncElection,
     AsyncLeaderPermit,
     Code,
-    If,
     Invalid,
+    Item,
     RequestError,
     Uncertain,
 )
 from dkv.recipes._base import (
     CURABLE_ERRORS,
+    RETRY_DELAY_S,
     Key,
     LoggedFailure,
     RetryPause,
@@ -42,14 +43,15 @@ from dkv.recipes._base import (
     to_text,
 )
 from dkv.recipes._function_recipe import AsyncFunctionRecipe, BaseLeadership
-from dkv.recipes._permit import wait_for_change
 from dkv.recipes._scheduled_task.changes import ChangeFeed
-from dkv.recipes._scheduled_task.keys import CONTROLS, RUN_LOCK, START_LOCK
+from dkv.recipes._scheduled_task.keys import RUN_LOCK, START_LOCK
 from dkv.recipes._scheduled_task.planner import Absence, Planner
 from dkv.recipes._scheduled_task.record import RecordStore, StoredRecord
 from dkv.recipes._scheduled_task.schedule import parse_schedule
+from dkv.recipes._scheduled_task.slots import SlotPlace, Slots
 from dkv.recipes._scheduled_task.task_log import TaskLog
 
+T = TypeVar("T")
 # A recorded due time only rises, so one that is far ahead would stop all replicas until then.
 _MAX_CLOCK_LEAD = timedelta(seconds=60)
 # A full store still admits a lock, so each try adds to its history before the claim is rejected.
@@ -68,18 +70,6 @@ class _ClockError(Invalid):
         super().__init__(
             Code.BAD_REQUEST, f"this host's clock is at {now.isoformat()}, but {comparison}"
         )
-
-
-class Slots(NamedTuple):
-    """The locks with which the tasks of one process take turns. They may be the same lock.
-
-    Attributes:
-        healthy: The slot of tasks whose record shows no failure.
-        failing: The slot of the others, whose attempts may go on failing slowly.
-    """
-
-    healthy: asyncio.Lock
-    failing: asyncio.Lock
 
 
 class Presence(NamedTuple):
@@ -160,7 +150,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         self._pause = RetryPause(kv, f"run {self._description}")
         self._slots: Slots | None = None
         self._presence: Presence | None = None
-        feed = ChangeFeed(kv, self._prefix + CONTROLS)
+        feed = ChangeFeed(kv, self._prefix + b".")
         self._own_feed: ChangeFeed | None = feed
         self._changes = feed.subscribe(key)
         self._identity = (id(kv), self._prefix)
@@ -208,14 +198,14 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
     def _share_slots(self, slots: Slots) -> None:
         """Call the function only while no other task in the same slot calls its own.
 
-        A task waits for its slot before it tries its lock. So the wait costs the run no attempt,
+        A task waits for its slot before it claims its run. So the wait costs the run no attempt,
         and leaves it to any replica that is free. It does not count towards `max_delay` either.
         """
         self._slots = slots
 
     def _reset_state(self) -> None:
         self._is_stopping = False
-        self._held_slot = ExitStack()  # Closing this frees the slot, if the task holds it.
+        self._place: SlotPlace | None = None
         self._call: asyncio.Task[Attempt] | None = None
         self._claim: Attempt | None = None  # The attempt that `_call` makes.
         # From when the schedule applies, if the record turns out to be missing or to have another.
@@ -287,13 +277,16 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
             self._pause.record_success()
             await self._changes.sleep_until(wake_time, stored.store_revision)
             return
-        if stored.may_be_locked and await self._wait_for_holder(RUN_LOCK, stored):
+        if stored.holder:
+            await self._wait_for_holder(stored.holder, stored)
             return
-        with self._held_slot:
+        try:
             await self._take_slot(record)
             # During the wait for the slot, another replica has often taken the run.
             if not self._changes.has_changed_since(stored.store_revision):
-                await self._compete(RUN_LOCK, stored, partial(self._advance, stored, record))
+                await self._compete(RUN_LOCK, partial(self._advance, stored, record))
+        finally:
+            self._leave_slot()
 
     async def _is_returning(self, record: Record) -> bool:
         if self._presence is None or self._handled_until is not None:
@@ -310,28 +303,35 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
             self._waited = timedelta()
         # The record decides, or else each replica would have to see the task fail for itself.
         slot = self._slots.failing if record.latest_failure else self._slots.healthy
+        self._place = await self._wait_in_slot(slot.admit())
+
+    async def _wait_in_slot(self, waiting: Awaitable[T]) -> T:
         asked_at = self._now()
-        await slot.acquire()
-        self._held_slot.callback(slot.release)
+        result = await waiting
         self._waited += self._now() - asked_at
+        return result
+
+    def _leave_slot(self) -> None:
+        if self._place:
+            self._place.leave()
+            self._place = None
 
     async def _start_turn(self, stored: StoredRecord, work: _Turn) -> None:
         """Take a turn under a lock of its own, so that a start does not wait for a long run."""
-        if not await self._wait_for_holder(START_LOCK, stored):
-            await self._compete(START_LOCK, stored, work)
+        if holder := await self._kv.election(self._prefix + START_LOCK).leader():
+            await self._wait_for_holder(holder, stored)
+        else:
+            await self._compete(START_LOCK, work)
 
-    async def _wait_for_holder(self, lock_name: bytes, stored: StoredRecord) -> bool:
-        """If the lock is taken, wait until its holder has finished, and return True."""
+    async def _wait_for_holder(self, holder: Item, stored: StoredRecord) -> None:
         # Nobody queues for the lock, where a dead waiter would delay the next run.
-        if (holder := await self._kv.election(self._prefix + lock_name).leader()) is None:
-            return False
-        revision = max(stored.store_revision, holder.mod_revision)
+        self._pause.record_success()
         async with self._child_task(self._log.warn_of_other_holder(holder, self._store)):
-            await wait_for_change(self._kv, revision, self._pause, key=holder.key)
-        return True
+            await self._changes.wait_for_change(max(stored.store_revision, holder.mod_revision))
 
-    async def _compete(self, lock_name: bytes, stored: StoredRecord, work: _Turn) -> None:
-        turn = asyncio.create_task(self._try_turn(self._prefix + lock_name, stored, work))
+    async def _compete(self, lock_name: bytes, work: _Turn) -> None:
+        lock = self._kv.election(self._prefix + lock_name, ttl=self._ttl)
+        turn = asyncio.create_task(self._try_turn(lock, work))
         # After `close`, nobody is left to hear that a request has failed.
         turn.add_done_callback(lambda turn: turn.cancelled() or turn.exception())
         try:
@@ -339,9 +339,11 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         except asyncio.CancelledError:
             await self._end_turn(turn)
             raise
-        turn.result()
+        self._leave_slot()
+        if not turn.result():
+            await _timers.sleep(RETRY_DELAY_S)
 
-    async def _end_turn(self, turn: asyncio.Task[None]) -> None:
+    async def _end_turn(self, turn: asyncio.Task[bool]) -> None:
         """Give the function time to finish, and then the turn to record its outcome."""
         self._is_stopping = True
         if (call := self._call) and not call.done():
@@ -353,30 +355,32 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         turn.cancel()
 
     # -- a turn ----------------------------------------------------------------------------------
-    async def _try_turn(self, lock_name: bytes, stored: StoredRecord, work: _Turn) -> None:
-        """Do nothing if the lock is taken, or the task's keys have changed since they were read."""
+    async def _try_turn(self, lock: AsyncElection, work: _Turn) -> bool:
+        """Return False if the lock is taken."""
+        place = self._place
         asked_at = self._now()
-        lock = self._kv.election(lock_name, ttl=self._ttl)
-        # With these conditions, a replica that has lost the race has no lease to revoke.
-        is_free = If.all(lock_name + b"/").mod_revision < stored.store_revision + 1
-        when = [is_free, *self._store.is_unchanged(stored)]
-        won = await lowlevel.try_campaign(lock, lowlevel.default_lock_value(self._kv), when)
-        if won is None:
-            return
-        permit, own_key = won
+        permit = await lock.campaign(lowlevel.default_lock_value(self._kv), timeout=0)
+        if permit is None:
+            return False
         try:
-            locked_at = datetime.fromtimestamp(own_key.timestamp_ms / 1_000, UTC)
-            if asked_at > locked_at + _MAX_CLOCK_LEAD:
-                raise _ClockError(
-                    asked_at,
-                    f"that of dkv's leader is at {locked_at.isoformat()}; synchronise them",
-                )
-            # If the clock has jumped since, the next turn checks it again.
-            now = self._now()
-            if now <= locked_at + _MAX_CLOCK_LEAD and not self._is_stopping:
-                await work(permit, now)
+            if own_key := await lock.leader():
+                locked_at = datetime.fromtimestamp(own_key.timestamp_ms / 1_000, UTC)
+                if asked_at > locked_at + _MAX_CLOCK_LEAD:
+                    raise _ClockError(
+                        asked_at,
+                        f"that of dkv's leader is at {locked_at.isoformat()}; synchronise them",
+                    )
+                if place and not await self._wait_in_slot(place.wait_to_call()):
+                    return True
+                # If the clock has jumped since, the next turn checks it again.
+                now = self._now()
+                if now <= locked_at + _MAX_CLOCK_LEAD and not self._is_stopping:
+                    await work(permit, now)
+            if place:
+                await place.wait_for_batch()
         finally:
             await permit.release()
+        return True
 
     async def _store_schedule(
         self, stored: StoredRecord, permit: AsyncLeaderPermit, now: datetime
@@ -411,21 +415,24 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         except Uncertain:
             self._log.report_losses(record, updated)
             if claim:
-                await self._record_outcome(replace(claim, outcome="released"), stored)
+                await self._record_outcome(replace(claim, outcome="released"), stored, updated)
             raise
         self._pause.record_success()
         self._log.report_losses(record, updated)
         if claim:
             next_due = None if controls.active_pause(now) else updated.next_due
-            await self._record_outcome(await self._attempt(claim, permit, next_due), stored)
+            ended = await self._attempt(claim, permit, next_due)
+            await self._record_outcome(ended, stored, updated)
 
-    async def _record_outcome(self, attempt: Attempt, before_claim: StoredRecord) -> None:
+    async def _record_outcome(
+        self, attempt: Attempt, before_claim: StoredRecord, claimed: Record
+    ) -> None:
         action = f"record the outcome {attempt.outcome!r} of {self._description}"
         pause = RetryPause(self._kv, action)
         try:
             while True:
                 try:
-                    await self._store.finish(attempt, before_claim)
+                    await self._store.finish(attempt, before_claim, claimed)
                     break
                 except CURABLE_ERRORS as error:
                     await pause.after(error)
@@ -450,7 +457,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
             loss.cancel()
             warning.cancel()
             await self._stop_function(call)
-        self._held_slot.close()  # The next task need not wait until the outcome is recorded.
+        self._leave_slot()  # The next task's claim then shares a message with this outcome.
         # The wall clock was checked only at the start.
         duration = timedelta(seconds=lowlevel.current_time(self._kv) - started_s)
         ended = replace(claim, outcome="released") if call.cancelled() else call.result()

@@ -4,145 +4,18 @@ Runs are due every 10 seconds. Times are seconds since the start of the simulati
 """
 
 import asyncio
-import json
-import logging
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
-from datetime import datetime
-from functools import wraps
-from io import StringIO
-from typing import Any, NamedTuple
+from contextlib import suppress
 
 from dkv import Invalid
 from dkv._limits import MS, SECOND
-from dkv.recipes import AsyncScheduledRun, AsyncScheduledTask
-from dkv.recipes._scheduled_task.task import Slots
-from tests.support.simulator.client_process import ClientProcess
-from tests.support.simulator.world import EPOCH_MS, World
+from dkv.recipes._scheduled_task.slots import Slot, Slots
+from tests.simulation.recipes.schedule_fleet import Fleet, Scenarios
 
-_START_S = EPOCH_MS // 1_000
 _YEAR_S = 365 * 86_400
-SCENARIOS: list[Callable[[int], None]] = []
+SCENARIOS = Scenarios()
 
 
-class Replica(ClientProcess):
-    task: AsyncScheduledTask
-
-
-class Start(NamedTuple):
-    due: float
-    attempt: int
-    at: float
-    replica: Replica
-
-
-class Fleet:
-    """The replicas of one task, whose function takes `work_s` and then raises `error`, if any."""
-
-    def __init__(self, seed: int, stack: ExitStack) -> None:
-        self.world = World(seed, names=["n1"], traced=False)
-        self.world.serve()
-        self.admin = stack.enter_context(ClientProcess(self.world, "admin"))
-        self.starts: list[Start] = []
-        self.cancelled_at: list[float] = []
-        self.work_s = 1.0
-        self.error: Exception | None = None
-        self._stack = stack
-        self._replica_count = 0
-        self._log = StringIO()
-        handler = logging.StreamHandler(self._log)
-        logging.getLogger("dkv.recipes").addHandler(handler)
-        stack.callback(logging.getLogger("dkv.recipes").removeHandler, handler)
-
-    def deploy(
-        self,
-        *,
-        ahead_s: float = 0,
-        wait: bool = True,
-        slots: Slots | None = None,
-        **options: Any,
-    ) -> Replica:
-        async def work(run: AsyncScheduledRun) -> None:
-            self.starts.append(
-                Start(run.due.timestamp() - _START_S, run.attempt, self.now, replica)
-            )
-            try:
-                await asyncio.sleep(self.work_s)
-            except asyncio.CancelledError:
-                self.cancelled_at.append(self.now)
-                raise
-            if self.error:
-                raise self.error
-
-        self._replica_count += 1
-        replica = self._stack.enter_context(Replica(self.world, f"web-{self._replica_count}"))
-        replica.engine.wall_offset_s = ahead_s
-        options = {"every": 10, "ttl": 3, "retry_delay": 1} | options
-        replica.task = AsyncScheduledTask(replica.kv, "job", work, **options)
-        if slots:
-            replica.task._share_slots(slots)
-        replica.run(replica.task.start(wait=wait))
-        return replica
-
-    def run_to(self, seconds: float) -> None:
-        self.world.run(int((seconds - self.now) * SECOND))
-
-    def run_to_claim(self) -> None:
-        """Stop when a claim has been applied, and its replica does not know that yet."""
-        self.world.run_until(lambda: self.outcomes, 15 * SECOND)
-
-    def delay_claim(self, replica: Replica, until: float) -> None:
-        send = replica.engine.send
-
-        def delay_or_send(endpoint: int, frame: bytes) -> bool:
-            if b'"running"' not in frame or self.now > 10.4:
-                return send(endpoint, frame)
-            self.world.at(int(until * SECOND), send, endpoint, frame)
-            return True
-
-        replica.engine.send = delay_or_send
-
-    @property
-    def now(self) -> float:
-        return self.world.now_us / SECOND
-
-    @property
-    def log(self) -> str:
-        return self._log.getvalue()
-
-    @property
-    def runs(self) -> list[tuple[float, int]]:
-        return [(start.due, start.attempt) for start in self.starts]
-
-    @property
-    def records(self) -> list[dict[str, Any]]:
-        changes = self.world.all_versions.values()
-        return [json.loads(change.value) for change in changes if change.key == b"job"]
-
-    @property
-    def outcomes(self) -> list[str]:
-        return [record["last_run"]["outcome"] for record in self.records if "last_run" in record]
-
-    @property
-    def skipped(self) -> list[float]:
-        return [_seconds(time) for time in self.records[-1].get("skipped", {}).values()]
-
-
-def _seconds(time: str) -> float:
-    return datetime.fromisoformat(time).timestamp() - _START_S
-
-
-def _scenario(check: Callable[[Fleet], None]) -> Callable[[int], None]:
-    @wraps(check)
-    def run(seed: int) -> None:
-        with ExitStack() as stack:
-            check(Fleet(seed, stack))
-
-    SCENARIOS.append(run)
-    return run
-
-
-@_scenario
+@SCENARIOS.add
 def racing_replicas_start_one_run_and_then_idle(fleet: Fleet) -> None:
     fleet.work_s = 0
     for latency_ms in (0, 0, 100):
@@ -158,7 +31,7 @@ def racing_replicas_start_one_run_and_then_idle(fleet: Fleet) -> None:
     assert not fleet.log
 
 
-@_scenario
+@SCENARIOS.add
 def claim_with_a_lost_response_is_given_back(fleet: Fleet) -> None:
     replica = fleet.deploy(ttl=10)
     replica.kv.timeout = 0.5
@@ -172,7 +45,7 @@ def claim_with_a_lost_response_is_given_back(fleet: Fleet) -> None:
     assert fleet.outcomes == ["running", "released", "running", "succeeded"]
 
 
-@_scenario
+@SCENARIOS.add
 def claim_that_arrives_after_its_timeout_fails(fleet: Fleet) -> None:
     replica = fleet.deploy()
     replica.kv.timeout = 0.5
@@ -183,7 +56,7 @@ def claim_that_arrives_after_its_timeout_fails(fleet: Fleet) -> None:
     assert fleet.runs == [(10, 1)]
 
 
-@_scenario
+@SCENARIOS.add
 def claim_that_outlives_its_lock_fails(fleet: Fleet) -> None:
     replica = fleet.deploy()
     fleet.delay_claim(replica, until=10.2)
@@ -193,7 +66,7 @@ def claim_that_outlives_its_lock_fails(fleet: Fleet) -> None:
     assert fleet.outcomes == ["running", "succeeded"]
 
 
-@_scenario
+@SCENARIOS.add
 def replica_that_is_paused_after_its_claim_gives_it_back(fleet: Fleet) -> None:
     replica = fleet.deploy()
     fleet.run_to_claim()
@@ -204,7 +77,7 @@ def replica_that_is_paused_after_its_claim_gives_it_back(fleet: Fleet) -> None:
     assert fleet.outcomes == ["running", "interrupted", "released", "running", "succeeded"]
 
 
-@_scenario
+@SCENARIOS.add
 def claim_is_given_back_at_close_and_can_be_skipped(fleet: Fleet) -> None:
     replica = fleet.deploy()
     fleet.run_to_claim()
@@ -217,7 +90,7 @@ def claim_is_given_back_at_close_and_can_be_skipped(fleet: Fleet) -> None:
     assert fleet.outcomes == ["running", "released", "released"]
 
 
-@_scenario
+@SCENARIOS.add
 def death_between_runs_delays_nothing(fleet: Fleet) -> None:
     for _ in range(2):
         fleet.deploy(ttl=60)
@@ -227,7 +100,7 @@ def death_between_runs_delays_nothing(fleet: Fleet) -> None:
     assert fleet.runs == [(10, 1), (20, 1)]
 
 
-@_scenario
+@SCENARIOS.add
 def run_is_made_up_after_an_outage_since_the_start(fleet: Fleet) -> None:
     fleet.world.kill("n1")
     fleet.deploy(wait=False)
@@ -238,7 +111,7 @@ def run_is_made_up_after_an_outage_since_the_start(fleet: Fleet) -> None:
     assert fleet.runs == [(10, 1)]
 
 
-@_scenario
+@SCENARIOS.add
 def only_the_latest_run_of_a_year_is_made_up(fleet: Fleet) -> None:
     fleet.run_to(3)
     fleet.deploy(every=None, cron="* * * * * *", seconds_first=True).kill()
@@ -249,7 +122,7 @@ def only_the_latest_run_of_a_year_is_made_up(fleet: Fleet) -> None:
     assert "skips the runs" in fleet.log
 
 
-@_scenario
+@SCENARIOS.add
 def run_beyond_max_delay_is_skipped(fleet: Fleet) -> None:
     fleet.deploy().kill()
     fleet.run_to(14)
@@ -258,7 +131,7 @@ def run_beyond_max_delay_is_skipped(fleet: Fleet) -> None:
     assert (fleet.runs, fleet.skipped) == ([(20, 1)], [10, 10])
 
 
-@_scenario
+@SCENARIOS.add
 def failed_run_is_retried_up_to_max_attempts(fleet: Fleet) -> None:
     fleet.error = ValueError("hunter2")
     for _ in range(2):
@@ -271,7 +144,7 @@ def failed_run_is_retried_up_to_max_attempts(fleet: Fleet) -> None:
     assert fleet.log.count("has failed") == 2
 
 
-@_scenario
+@SCENARIOS.add
 def retries_end_when_the_next_run_is_due(fleet: Fleet) -> None:
     fleet.error = ValueError()
     fleet.deploy(max_attempts=9, retry_delay=6)
@@ -279,7 +152,7 @@ def retries_end_when_the_next_run_is_due(fleet: Fleet) -> None:
     assert fleet.runs == [(10, 1), (10, 2), (20, 1)]
 
 
-@_scenario
+@SCENARIOS.add
 def failure_is_remembered_until_an_attempt_succeeds(fleet: Fleet) -> None:
     fleet.error = ValueError()
     replica = fleet.deploy(max_attempts=2, shutdown_timeout=0)
@@ -308,11 +181,11 @@ def failure_is_remembered_until_an_attempt_succeeds(fleet: Fleet) -> None:
     ]
 
 
-@_scenario
+@SCENARIOS.add
 def task_that_waits_for_its_slot_leaves_the_run_to_others(fleet: Fleet) -> None:
-    slot = asyncio.Lock()
+    slot = Slot()
     waiting = fleet.deploy(slots=Slots(slot, slot))
-    waiting.run(slot.acquire())
+    waiting.run(slot.admit())
     fleet.run_to(14)
     assert not fleet.outcomes
     other = fleet.deploy()
@@ -324,46 +197,46 @@ def task_that_waits_for_its_slot_leaves_the_run_to_others(fleet: Fleet) -> None:
     assert fleet.outcomes == ["running", "succeeded"]
 
 
-@_scenario
+@SCENARIOS.add
 def wait_for_the_slot_does_not_count_as_a_delay(fleet: Fleet) -> None:
-    slot = asyncio.Lock()
+    slot = Slot()
     replica = fleet.deploy(slots=Slots(slot, slot), max_delay=3)
-    replica.run(slot.acquire())
+    place = replica.run(slot.admit())
     fleet.run_to(15)
-    replica.loop.call_soon(slot.release)
+    replica.loop.call_soon(place.leave)
     fleet.run_to(16)
     assert (fleet.runs, fleet.skipped) == ([(10, 1)], [])
 
 
-@_scenario
+@SCENARIOS.add
 def slot_is_held_only_for_the_claim_and_the_function(fleet: Fleet) -> None:
-    slot = asyncio.Lock()
+    slot = Slot()
     permit = fleet.admin.run(fleet.admin.kv.election("job/.running").campaign("operator"))
     replica = fleet.deploy(slots=Slots(slot, slot), ttl=60)
     fleet.run_to(11)
-    assert not slot.locked(), "the task keeps its slot while another replica has the lock"
+    assert not slot.is_busy, "the task keeps its slot while another replica has the lock"
     fleet.admin.run(permit.release())
     fleet.run_to(11.5)
-    assert slot.locked()
+    assert slot.is_busy
     replica.partition()
     fleet.run_to(13)
-    assert not slot.locked(), "the task keeps its slot until the outcome is recorded"
+    assert not slot.is_busy, "the task keeps its slot until the outcome is recorded"
 
 
 def _expect_failing_slot_until_a_success(fleet: Fleet) -> None:
     """Deploy a replica that has only the record to go by, and follow its next three runs."""
-    slots = Slots(asyncio.Lock(), asyncio.Lock())
+    slots = Slots(Slot(), Slot())
     fleet.deploy(slots=slots)
     for error, expected in (ValueError(), "failing"), (None, "failing"), (None, "healthy"):
         fleet.error = error
         count = len(fleet.starts)
         fleet.world.run_until(lambda count=count: len(fleet.starts) > count, 15 * SECOND)
-        held = [name for name, slot in slots._asdict().items() if slot.locked()]
+        held = [name for name, slot in slots._asdict().items() if slot.is_busy]
         assert held == [expected], f"the task holds {held} instead of the {expected} slot"
         fleet.run_to(fleet.now + 2)
 
 
-@_scenario
+@SCENARIOS.add
 def task_that_was_interrupted_leaves_the_healthy_slot_free(fleet: Fleet) -> None:
     replica = fleet.deploy()
     fleet.run_to(10.5)
@@ -371,7 +244,7 @@ def task_that_was_interrupted_leaves_the_healthy_slot_free(fleet: Fleet) -> None
     _expect_failing_slot_until_a_success(fleet)
 
 
-@_scenario
+@SCENARIOS.add
 def task_that_has_failed_leaves_the_healthy_slot_free_after_a_release(fleet: Fleet) -> None:
     fleet.error = ValueError()
     replica = fleet.deploy(max_attempts=2)
@@ -392,19 +265,19 @@ def _kill_in_mid_run(fleet: Fleet, max_attempts: int) -> None:
     fleet.run_to(19)
 
 
-@_scenario
+@SCENARIOS.add
 def death_in_mid_run_is_recorded(fleet: Fleet) -> None:
     _kill_in_mid_run(fleet, max_attempts=1)
     assert fleet.runs == [(10, 1)]
 
 
-@_scenario
+@SCENARIOS.add
 def death_in_mid_run_is_retried(fleet: Fleet) -> None:
     _kill_in_mid_run(fleet, max_attempts=3)
     assert fleet.runs == [(10, 1), (10, 2)]
 
 
-@_scenario
+@SCENARIOS.add
 def close_gives_the_run_its_shutdown_timeout(fleet: Fleet) -> None:
     for due, timeout, outcome in (10, 2, "succeeded"), (20, 0.2, "interrupted"):
         replica = fleet.deploy(shutdown_timeout=timeout)
@@ -414,7 +287,7 @@ def close_gives_the_run_its_shutdown_timeout(fleet: Fleet) -> None:
         assert not fleet.world.call("n1", "leases").result[0]
 
 
-@_scenario
+@SCENARIOS.add
 def close_lets_a_long_run_finish_under_its_lock(fleet: Fleet) -> None:
     fleet.work_s = 30
     replica = fleet.deploy()
@@ -427,7 +300,7 @@ def close_lets_a_long_run_finish_under_its_lock(fleet: Fleet) -> None:
     assert fleet.log.count("to limit the wait, set `shutdown_timeout`") == 1
 
 
-@_scenario
+@SCENARIOS.add
 def cancelled_close_stops_the_run(fleet: Fleet) -> None:
     async def close_impatiently() -> None:
         with suppress(TimeoutError):
@@ -443,7 +316,7 @@ def cancelled_close_stops_the_run(fleet: Fleet) -> None:
     assert not fleet.world.call("n1", "leases").result[0]
 
 
-@_scenario
+@SCENARIOS.add
 def lost_lease_stops_the_function_and_spares_the_retry(fleet: Fleet) -> None:
     fleet.work_s = 60
     for _ in range(2):
@@ -458,7 +331,7 @@ def lost_lease_stops_the_function_and_spares_the_retry(fleet: Fleet) -> None:
     assert fleet.outcomes == ["running", "interrupted", "running"]
 
 
-@_scenario
+@SCENARIOS.add
 def outcome_is_recorded_after_an_outage(fleet: Fleet) -> None:
     for _ in range(2):
         fleet.deploy(max_attempts=2, retry_delay=5)
@@ -470,7 +343,7 @@ def outcome_is_recorded_after_an_outage(fleet: Fleet) -> None:
     assert fleet.outcomes == ["running", "interrupted", "succeeded"]
 
 
-@_scenario
+@SCENARIOS.add
 def close_tries_to_record_for_one_timeout(fleet: Fleet) -> None:
     replica = fleet.deploy(ttl=60)
     fleet.run_to(10.5)
@@ -481,7 +354,7 @@ def close_tries_to_record_for_one_timeout(fleet: Fleet) -> None:
     assert "could not record the outcome 'succeeded'" in fleet.log
 
 
-@_scenario
+@SCENARIOS.add
 def next_run_waits_for_a_long_one_but_a_start_does_not(fleet: Fleet) -> None:
     fleet.work_s = 12
     fleet.deploy()
@@ -494,7 +367,7 @@ def next_run_waits_for_a_long_one_but_a_start_does_not(fleet: Fleet) -> None:
     assert "the next run is due, and waits" in fleet.log
 
 
-@_scenario
+@SCENARIOS.add
 def hung_run_is_reported_once_a_minute(fleet: Fleet) -> None:
     fleet.work_s = 1_000
     fleet.deploy(ttl=30)
@@ -503,7 +376,7 @@ def hung_run_is_reported_once_a_minute(fleet: Fleet) -> None:
     assert fleet.log.count("the next run is due, and waits") == fleet.log.count("\n") == 3
 
 
-@_scenario
+@SCENARIOS.add
 def slow_runs_are_reported_once_a_minute(fleet: Fleet) -> None:
     fleet.work_s = 11
     fleet.deploy()
@@ -511,7 +384,7 @@ def slow_runs_are_reported_once_a_minute(fleet: Fleet) -> None:
     assert fleet.log.count("the next run is due, and waits") == 1
 
 
-@_scenario
+@SCENARIOS.add
 def run_by_hand_that_holds_up_the_schedule_is_reported(fleet: Fleet) -> None:
     permit = fleet.admin.run(fleet.admin.kv.election("job/.running").campaign("operator"))
     fleet.deploy()
@@ -522,7 +395,7 @@ def run_by_hand_that_holds_up_the_schedule_is_reported(fleet: Fleet) -> None:
     assert fleet.runs == [(130, 1)]
 
 
-@_scenario
+@SCENARIOS.add
 def replicas_that_keep_disagreeing_name_both_schedules(fleet: Fleet) -> None:
     schedules = [f"{second}-59/10 * * * * *" for second in (5, 8)]
     for cron in schedules:
@@ -535,7 +408,7 @@ def replicas_that_keep_disagreeing_name_both_schedules(fleet: Fleet) -> None:
     assert all(cron in line for cron in schedules for line in warnings)
 
 
-@_scenario
+@SCENARIOS.add
 def idle_old_replica_does_not_cost_the_new_one_its_run(fleet: Fleet) -> None:
     fleet.deploy(every=1_000)
     fleet.deploy(every=None, cron="1 * * * *").kill()
@@ -545,7 +418,7 @@ def idle_old_replica_does_not_cost_the_new_one_its_run(fleet: Fleet) -> None:
     assert fleet.runs == [(60, 1)]
 
 
-@_scenario
+@SCENARIOS.add
 def changed_schedule_makes_nothing_up(fleet: Fleet) -> None:
     fleet.error = ValueError()
     old = fleet.deploy()
@@ -557,7 +430,7 @@ def changed_schedule_makes_nothing_up(fleet: Fleet) -> None:
     assert fleet.runs == [(10, 1), (20, 1)]
 
 
-@_scenario
+@SCENARIOS.add
 def each_replica_follows_its_own_schedule(fleet: Fleet) -> None:
     fleet.run_to(5)
     fleet.deploy()
@@ -567,7 +440,7 @@ def each_replica_follows_its_own_schedule(fleet: Fleet) -> None:
     assert len(fleet.records) == 2 + 2 * 5
 
 
-@_scenario
+@SCENARIOS.add
 def clock_that_is_ahead_records_nothing(fleet: Fleet) -> None:
     replica = fleet.deploy(ahead_s=3_600)
     assert not fleet.records
@@ -582,7 +455,7 @@ def clock_that_is_ahead_records_nothing(fleet: Fleet) -> None:
     assert "T09" not in str(fleet.records)
 
 
-@_scenario
+@SCENARIOS.add
 def clock_that_steps_under_the_lock_claims_nothing(fleet: Fleet) -> None:
     replica = fleet.deploy()
     for due, step_s in (10, 3_600), (20, -30):
@@ -593,7 +466,7 @@ def clock_that_steps_under_the_lock_claims_nothing(fleet: Fleet) -> None:
         replica.engine.wall_offset_s = 0
 
 
-@_scenario
+@SCENARIOS.add
 def leader_whose_clock_is_behind_delays_the_run(fleet: Fleet) -> None:
     fleet.deploy()
     fleet.world.nodes["n1"].wall_offset_ms = -61_000
@@ -604,14 +477,14 @@ def leader_whose_clock_is_behind_delays_the_run(fleet: Fleet) -> None:
     assert fleet.runs == [(10, 1)]
 
 
-@_scenario
+@SCENARIOS.add
 def record_from_the_future_is_reported(fleet: Fleet) -> None:
     fleet.deploy().kill()
     fleet.deploy(ahead_s=-3_600)
     assert "record has reached" in fleet.log
 
 
-@_scenario
+@SCENARIOS.add
 def wait_follows_the_wall_clock(fleet: Fleet) -> None:
     replica = fleet.deploy()
     replica.loop.suspend(5 * SECOND)
@@ -625,7 +498,7 @@ def wait_follows_the_wall_clock(fleet: Fleet) -> None:
     assert fleet.runs == [(10, 1), (20, 1)]
 
 
-@_scenario
+@SCENARIOS.add
 def damaged_record_is_reported_and_kept(fleet: Fleet) -> None:
     admin = fleet.admin
     fleet.deploy()
@@ -640,7 +513,7 @@ def damaged_record_is_reported_and_kept(fleet: Fleet) -> None:
     assert fleet.runs == [(10, 1)]
 
 
-@_scenario
+@SCENARIOS.add
 def deleted_record_repeats_no_run(fleet: Fleet) -> None:
     for _ in range(2):
         fleet.deploy()

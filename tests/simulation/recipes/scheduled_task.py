@@ -11,7 +11,7 @@ from tests.simulation.recipes.workload import Workload
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 
-_NAME = "report"
+NAME = "report"
 _MAX_ATTEMPTS = 2
 
 
@@ -36,7 +36,7 @@ class ScheduledTaskWorkload(Workload):
     def _create_task(self, client: ClientProcess) -> AsyncScheduledTask:
         return AsyncScheduledTask(
             client.kv,
-            _NAME,
+            NAME,
             partial(self._work, client),
             every=self._period_s,
             ttl=self.ttl,
@@ -57,16 +57,17 @@ class ScheduledTaskWorkload(Workload):
             del self._running[run]
 
     def _check_start(self, run: AsyncScheduledRun, others: list[ClientProcess]) -> None:
+        assert all(client.loop.was_paused for client in others), "two runs overlap"
+        self._check_attempt(run)
+
+    def _check_attempt(self, run: AsyncScheduledRun) -> None:
         assert (run.due, run.attempt) not in self._started, "an attempt has started twice"
         assert run.attempt <= _MAX_ATTEMPTS, "a run has too many attempts"
-        assert all(client.loop.was_paused for client in others), "two runs overlap"
         self._started.append((run.due, run.attempt))
 
     def _records(self) -> list[dict[str, Any]]:
         return [
-            json.loads(change.value)
-            for change in self.history(_NAME)
-            if change.key == _NAME.encode()
+            json.loads(change.value) for change in self.history(NAME) if change.key == NAME.encode()
         ]
 
     def _attempts(self) -> list[dict[str, Any]]:
@@ -95,7 +96,10 @@ class ScheduledTaskWorkload(Workload):
         for span in filter(None, (record.get("skipped") for record in self._records())):
             known.update(range(_seconds(span["first"]), _seconds(span["last"]) + 1))
         due = range(claimed[0], claimed[-1], int(self._period_s))
-        assert known.issuperset(due), "a run was lost without a record"
+        assert all(map(self._is_paused, {*due} - known)), "a run was lost without a record"
+
+    def _is_paused(self, due_s: int) -> bool:
+        return False
 
     def check_after_cancellation(self) -> None:
         if attempts := self._attempts():

@@ -38,7 +38,7 @@ EXPORTS = {
     "dkv.testing": "MemoryCluster",
     "dkv.lowlevel": """
         BackgroundRunner background_runner create_task claim_loop current_time default_lock_value
-        AllOf TxnLease txn_lease ops Response wall_time sleep_until check_prefix try_campaign
+        AllOf TxnLease txn_lease ops Response wall_time sleep_until check_prefix
     """,
 }
 
