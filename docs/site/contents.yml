@@ -79,7 +79,6 @@ subtrees:
           - file: docs/reference/lowlevel
       - file: docs/reference/client-behaviour
       - file: docs/reference/guarantees
-      - file: docs/reference/compose
       - file: docs/reference/helm-chart
       - file: docs/reference/certificates
       - file: docs/reference/backup

@@ -30,7 +30,7 @@ def test_lost_volumes_are_replaced_or_given_up_only_on_purpose(project: Project)
     with pytest.raises(AssertionError, match="compose-down VOLUMES=1"):
         project.make("compose-up", "WAIT_SECONDS=0")
 
-    [start_afresh] = read_blocks("The restore guard", "docs/reference/compose.md")
+    [start_afresh] = read_blocks("The restore guard")
     run_block(start_afresh, project.shell)
     # A first start that fails can be repeated.
     project.compose("up", "--detach", "n1", "n2")
