@@ -37,7 +37,6 @@ subtrees:
       - file: docs/kubernetes
       - file: docs/operations/configuration
       - file: docs/operations/tuning
-      - file: docs/operations/production-checklist
 
   - caption: Operating
     entries:
