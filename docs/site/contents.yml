@@ -44,6 +44,7 @@ subtrees:
       - file: docs/dashboard
       - file: docs/operations/backup
       - file: docs/operations/restore
+      - file: docs/kubernetes-recovery
       - file: docs/operations/import-export
       - file: docs/operations/members
       - file: docs/operations/upgrade
@@ -78,7 +79,6 @@ subtrees:
           - file: docs/reference/lowlevel
       - file: docs/reference/client-behaviour
       - file: docs/reference/guarantees
-      - file: docs/reference/helm-chart
       - file: docs/reference/certificates
       - file: docs/reference/backup
       - file: docs/reference/restore

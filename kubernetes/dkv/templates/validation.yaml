@@ -23,7 +23,7 @@ An annotation on the volumes preserves `initialMembers`, even after `helm uninst
 {{- end }}
 
 {{- if and (eq $initialMembers 1) (gt $replicas 1) }}
-{{- fail "A cluster with one initial member cannot grow: if that pod lost its volume, it would bootstrap a second cluster. Install a release with initialMembers=3, and restore a backup into it (docs/kubernetes.md)." }}
+{{- fail "A cluster with one initial member cannot grow: if that pod lost its volume, it would bootstrap a second cluster. Install a release with initialMembers=3, and restore a backup into it (docs/kubernetes-recovery.md)." }}
 {{- end }}
 
 {{- $backup := .Values.backup }}

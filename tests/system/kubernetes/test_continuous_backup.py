@@ -1,4 +1,4 @@
-"""The chart's backup agent, and restoring from its bucket, as described in docs/kubernetes.md."""
+"""The chart's backup agent, and restoring from its bucket, as in docs/kubernetes-recovery.md."""
 
 import json
 import re

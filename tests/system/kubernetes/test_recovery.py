@@ -1,4 +1,4 @@
-"""Recovery from a lost volume and from a backup, as described in docs/kubernetes.md."""
+"""Recovery from a lost volume and from a backup, as described in docs/kubernetes-recovery.md."""
 
 import json
 from collections.abc import Callable

@@ -114,7 +114,8 @@ def test_failed_restore_names_the_variable_for_each_option(tmp_path: Path, statu
 
 
 @pytest.mark.parametrize(
-    ("page", "directory"), [("docs/operations/compose.md", "compose"), ("docs/kubernetes.md", ".")]
+    ("page", "directory"),
+    [("docs/operations/compose.md", "compose"), ("docs/kubernetes-recovery.md", ".")],
 )
 def test_git_ignores_the_secrets_that_guides_write(
     tmp_path: Path, page: str, directory: str
