@@ -1,4 +1,4 @@
-"""The guarantees of watches, leases and locks, tested by killing and pausing real processes.
+"""The guarantees of watches, leases, locks and queues, tested by killing and pausing processes.
 
 `make ci` runs small versions. To run the tests at full size and print their statistics:
 
