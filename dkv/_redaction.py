@@ -4,6 +4,9 @@ Error messages quote their input, and users do paste a key where a path belongs.
 also have replaced its line breaks, or encoded it. So keys are found by the fixed parts of their
 formats, in each of these encodings. A password can only be recognised as part of an address,
 such as user:password@host:2379.
+
+Redacting the output covers new options automatically. Never quoting input would be safer still, but
+most errors are typos, which are hard to find without seeing it.
 """
 
 import re

@@ -2,6 +2,9 @@
 
 `make regenerate` runs this script and formats the result. The methods are generated as source code,
 rather than at run time, so that editors and type checkers can see them.
+
+Wrapping the methods in descriptors would add a frame to every call, and hide their docstrings.
+Writing all of them as generators would slow every call, and hide their result types.
 """
 
 import re

@@ -7,6 +7,9 @@ they never delay shutdown.
 
 Callers decide when to resolve a name again, with `Route.refresh`. This module uses `_socket`
 because gevent does not patch it.
+
+asyncio's resolver would delay the exit while a lookup hangs. A socket connects to only one of a
+host's addresses, because messages on two connections could arrive out of order.
 """
 
 import _socket

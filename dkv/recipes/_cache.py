@@ -16,6 +16,12 @@ store, but shows the application nothing but `DecodeFailed` until every key has 
 
 A forked child inherits the contents and the cursor, but not the task. Its first use of the cache
 starts a new task, which resumes from that cursor.
+
+Resuming during the fork would connect every process of a pool, even those that never use the cache.
+Recipes that hold something in the cluster never resume, because the parent still holds it.
+
+A cache that is started without waiting answers only `get` until it has loaded. If it started empty,
+a deny list would admit everyone. A copy on disk would hold secrets, and not reach a new container.
 """
 
 import asyncio

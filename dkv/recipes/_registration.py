@@ -5,6 +5,9 @@ exists: an operator may have deleted it, or a restore may have brought back an o
 
 The key ends in a random id, so no two registrations compete for it. The id outlives a lease, so an
 instance that registers again is never listed twice.
+
+After a crash, a process is listed twice until its old lease expires. With a key named after its
+host, it would have to wait for that lease, or take the key from a process that may still run.
 """
 
 from contextlib import suppress

@@ -2,6 +2,9 @@
 
 A cache publishes each state by replacing one reference. Readers in other threads therefore need no
 lock, and can neither see half of an update nor delay the thread that renews leases.
+
+Copying the whole dictionary would make each update O(n), and a library's persistent map would be
+another compiled dependency.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, ValuesView

@@ -12,6 +12,10 @@ waits, or that the contender holds that lock. Without contention, it is the only
 Only the first waiter watches the permits, and every other waiter watches its predecessor. So any
 release wakes one waiter, which in turn wakes the next when it leaves the line. Apache Curator's
 `InterProcessSemaphoreV2` also queues its waiters on a lock.
+
+In one queue whose oldest keys are the holders, each waiter would have to list the queue for its
+rank. With all holders in one key, a release would wake everybody, and dead holders would not
+expire. Contenders may have different limits, so that a rolling deployment can change it.
 """
 
 import asyncio

@@ -3,6 +3,9 @@
 A committed entry must be applied, so the time to reject a write is before it is appended. Every
 entry is covered in one of two ways. Until it is applied, the most that it can write is reserved
 here. After that, the log actor's measurements include what it has really written.
+
+Followers reserve nothing. They would have to refuse entries that the leader has already appended,
+and a new leader commits nothing until a majority has its whole log.
 """
 
 from collections import deque

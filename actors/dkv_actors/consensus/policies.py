@@ -1,6 +1,12 @@
 """The store's policies, which decide what a leader appends and when it gives up its leadership.
 
 They sit on top of Raft: they read its state and call its functions, and Raft knows none of them.
+
+Raft has no hooks for them. A hook could change the log or the role in the middle of one of Raft's
+functions, which could then no longer be checked against the thesis on their own.
+
+Every node tracks which compaction and expiry are due, and each new leader appends them again. A
+single request to the leader could be lost in a failover, and sessions would then never expire.
 """
 
 from dkv._errors import Code

@@ -2,6 +2,8 @@
 
 Each actor has its own counters. There are no locks: only one thread writes at a time, and readers
 tolerate slightly stale values.
+
+The Prometheus client's counters take a lock, and cost several times as much per update.
 """
 
 from collections import defaultdict

@@ -10,6 +10,14 @@ A part of a node is *stalled* when a single step of its work, such as one sync, 
 
 The `*_problem` functions return a phrase to print after the node's name, such as "has a full
 disk", or "" if there is no problem.
+
+Queue lengths and replication lag are no substitute: both can be zero on a hung node, and high on a
+busy one. Nor are there test writes, because an idle cluster should not write to its disks. A hung
+disk is thus noticed only after `STALL_US`. `dkvctl` allows for that in its safety checks, but a
+plain `member_remove` request does not.
+
+A stalled node does not reject requests. If shared storage briefly stalled state.db on all nodes,
+nobody could renew a lease.
 """
 
 from collections.abc import Collection, Mapping

@@ -8,6 +8,9 @@ reports the revocation.
 
 The only sender that may state an identity inside a message is the etcd port. Such a message has the
 permissions of the stated user.
+
+A connection with a revoked key is not closed at once, because its client would reconnect in a loop
+and never learn why.
 """
 
 from collections import OrderedDict

@@ -6,6 +6,9 @@ lists recent log entries, therefore first wait for a read barrier that brings th
 
 A request whose sender lacks the role for it is never executed, so readers cannot fill the log. But
 the role may just have been assigned, so the denial also waits for a barrier.
+
+Authorizing on the leader would not replace the barrier, because its state machine can lag too. A
+watch waits for one only if it is denied, or each event would cost a round of heartbeats.
 """
 
 from dkv._errors import Code

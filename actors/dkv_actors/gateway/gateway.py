@@ -20,6 +20,9 @@ A request that must be authorized again, as after its barrier, returns to stage 
 
 The gateway shares a thread with other actors, so each turn must be short. Every request has a
 `cost`, where one small operation costs 1, and `TURN_BUDGET` limits the total cost per turn.
+
+Components never call back into the route, so this module alone shows when a request can execute. A
+resumed request skips the first stages, or it would be audited twice and could get `busy` late.
 """
 
 from collections import deque

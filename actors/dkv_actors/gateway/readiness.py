@@ -3,6 +3,8 @@
 A probe is a linearizable read that takes the same path as a client's: a quorum confirms the leader,
 and this node's state machine responds. Only the latest probe counts. The HTTP server that requested
 the probe is responsible for timing it out.
+
+Merely knowing of a leader would not do: a node still does when it is cut off, or its disk hangs.
 """
 
 from dkv._errors import RULES

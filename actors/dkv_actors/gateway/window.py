@@ -8,6 +8,8 @@ The window therefore admits little more than keeps the cluster busy, and has two
   As in TCP Vegas (Brakmo and Peterson, 1995), a rising latency shows that a queue is forming.
 
 A batch counts until it is applied, rejected or known to be lost, even if its clients have given up.
+
+A fixed limit would either throttle a distant cluster, or let one client's backlog delay everybody.
 """
 
 from msgspec import Struct

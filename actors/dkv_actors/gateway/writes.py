@@ -15,6 +15,10 @@ the Raft log, where they would delay every client. The queue gives each principa
 
 Lease renewals join the same queue, ahead of their principal's other writes. While many connections
 renew, they linger first, so that they share entries.
+
+Proposing renewals at a fixed interval would let a client that makes one call at a time renew only
+one lease per interval. Other writes linger only under load: never waiting would give each message
+its own entry, and always waiting for the previous batch would cost up to another round trip.
 """
 
 from dkv._errors import Code

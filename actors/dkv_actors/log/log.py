@@ -14,6 +14,9 @@ while writes keep coming.
 The consensus actor decides what is committed, and when to compact the log. Compaction deletes the
 oldest entries, and the last deleted entry becomes the log's base. The cluster configuration must
 survive this, so configuration changes are the only entries that the log actor interprets.
+
+If Raft sent the durable messages itself, each of its code paths would have to remember to wait for
+the disk, and the extra step would delay every write.
 """
 
 from collections import deque

@@ -7,6 +7,9 @@ conditions must therefore hold before the replica serves reads or applies entrie
 - Each version links to the previous version of its key, unless that version was compacted.
 
 After this pass, the store knows which rows must exist and detects missing rows by itself.
+
+The check delays serving after a restart, but not voting. It cannot run beside new writes: the sums
+would change during the scan, and clients could get data that later proves to be corrupt.
 """
 
 from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError

@@ -10,6 +10,9 @@ applies to greenlets (`gevent_compat.py`).
 
 An exception from a signal handler, such as Ctrl-C, can interrupt a thread anywhere. If it
 interrupts the engine, the engine's state is unknown, so the engine is reset.
+
+A dedicated I/O thread would make single calls slower. Connections for each thread would need a
+session each, and a user's sessions are limited.
 """
 
 from collections import deque

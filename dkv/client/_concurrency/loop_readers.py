@@ -2,6 +2,10 @@
 
 asyncio's default loop on Windows lacks that method. There, a helper thread waits for the sockets
 and tells the loop which of them are readable. The sockets are still read only on the loop.
+
+`SelectorEventLoop` cannot be required: it runs no subprocesses, and frameworks choose the loop.
+Each client has its own thread, because `select` accepts only 512 sockets. Overlapped reads would
+bind a socket to one loop for good.
 """
 
 import asyncio

@@ -4,6 +4,10 @@ By default, one process loads the application and forks the workers. It does so 
 thread holds or awaits the GIL, and the worker then deadlocks, often before it runs any Python code.
 If that process is a master, it also reloads itself by closing every file descriptor and calling
 `exec`, without telling Python. libzmq aborts the process if it touches a socket in between.
+
+So the background thread refuses to start without the options that make it safe. After a mere
+warning, a worker would first hang in production. `--py-call-uwsgi-fork-hooks` does not cover the
+reload. Pausing the thread until the fork does not work, because the master forks again at any time.
 """
 
 import os

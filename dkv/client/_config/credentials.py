@@ -2,6 +2,9 @@
 
 A program may outlive its certificate and the CA. The client checks its files for changes every few
 seconds, and when authentication fails.
+
+Reloading only after a rejection would stall a CA rotation, which waits until clients use their new
+certificates while the old ones are still accepted.
 """
 
 import os

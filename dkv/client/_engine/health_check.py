@@ -5,6 +5,9 @@ The application's own requests usually show whether the cluster is available. Th
 
 - after a failure, because a watch that has recovered gets no response until a key changes;
 - while a client that has a listener or a lease is otherwise quiet.
+
+Sockets stay connected when the quorum is lost, so their state says little. A heartbeat in every
+client would need a thread, and idle clients would load the cluster.
 """
 
 from collections.abc import Collection

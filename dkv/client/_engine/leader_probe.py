@@ -7,6 +7,9 @@ leader long before the client's attempt times out. So while the leader is silent
 The client abandons a node only if it is both silent and deposed. Silence alone may mean overload,
 which resending would make worse. A deposed node that still responds forwards its requests to the
 new leader. This is rule C45 of docs/protocol.md.
+
+Faster heartbeats would cost every idle client, and a short pause would close all connections. An
+announcement by the nodes would be a new kind of message for every client library to handle.
 """
 
 from collections.abc import Collection

@@ -7,6 +7,9 @@ size of in-flight writes are limited to a window.
 Writes in flight may execute in any order, even after their callers have stopped waiting. A barrier
 marks the writes so far. A cleanup that waits until the window has passed it announces a higher
 `lowest_sequence`, after which the cluster rejects those writes as stale.
+
+Waiting for the grant of a lease before revoking it would miss a grant that times out. Holding back
+all new writes, and not just the cleanup, would make them time out in turn on a slow cluster.
 """
 
 from dkv._limits import CLIENT_WINDOW_BYTES, SEQUENCE_WINDOW

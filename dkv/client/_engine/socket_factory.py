@@ -2,6 +2,8 @@
 
 The context exists only while a client has sockets. It is not `zmq.Context.instance()`, which the
 application may configure or terminate.
+
+The last client terminates it, so that a program which closes its clients can fork without threads.
 """
 
 import itertools

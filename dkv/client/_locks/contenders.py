@@ -8,6 +8,9 @@ overwriting it without its lease. Another client may then acquire the lock. If t
 is later attached to its lease again, it still has its original creation revision, and so looks like
 the holder. A client therefore keeps its position only while its key has been a contender without
 interruption.
+
+A fenced write therefore also checks the key's version, which may be one higher than the holder last
+saw. That allows for a concurrent `proclaim`, but not for the two puts that detach and attach a key.
 """
 
 from collections.abc import Iterable

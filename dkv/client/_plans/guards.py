@@ -3,6 +3,9 @@
 The prefix is cut into ranges. Those of hidden and excluded names and of schedules' records are not
 checked. A gap between two managed keys in which leased keys have been seen must be empty or all
 leased. Every other range must have as many keys as before, and no newer one.
+
+One comparison over the whole prefix would fail at any leased put, and a queue's backlog would make
+it too large. A new operation would build the recipes' key layouts into every replica.
 """
 
 from collections.abc import Iterator, Sequence

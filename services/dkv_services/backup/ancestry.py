@@ -3,6 +3,10 @@
 A repository does not record which cluster was restored from which. But a restore keeps the key
 versions with their revisions and times, and leaves a gap in the revisions that all later restores
 inherit. Two clusters that have a version or a gap in common are therefore related.
+
+That includes a copy of production that became a staging cluster. Recording the predecessor would
+not cover existing backups, and an agent that refused a URL in use would stop the backups of a
+cluster that was reset.
 """
 
 import heapq

@@ -12,6 +12,10 @@ the loop's time.
 
 A task with an owner may wait long for its next step. So it must not hold a lock that other users
 need: run shared work with `create_shared_task`.
+
+The scheduler costs about a tenth of the port's CPU time. Rate limits or a fixed cost per method
+would throttle users on an idle CPU, and miss the time that libraries spend on parsing. For the same
+reason the port does not use asyncio's TLS transport, whose work cannot be charged to a user.
 """
 
 import asyncio

@@ -7,6 +7,8 @@ earlier would replay finished writes, so the write waits instead.
 Recording each request would take memory for every unread one. So a Watch stream handles its
 requests in batches: a batch is all that had arrived when the previous one ended. A request that has
 arrived is therefore in its stream's current batch, or in the next.
+
+A write waits only for its own user's watches, because users may share a proxy's connection.
 """
 
 import asyncio

@@ -1,4 +1,15 @@
-"""Makes sure that what root restores belongs to the user who runs the node."""
+"""Makes sure that what root restores belongs to the user who runs the node.
+
+That user can plant links in its directories, and may be compromised. So root takes on its effective
+ids, and the kernel decides what a link can reach. It returns to root only to open what the operator
+has named, by a path that the user cannot redirect. Root still parses the backup, so this protects
+against links, and not against a bug in the parser.
+
+Changing the owner afterwards would let a link redirect root's writes. Giving up root for good would
+mean handing the backup's private key to the user. An option `--user` could be forgotten. The
+bucket's settings never come from `--env-file`: the user owns that file, and could have root send
+any file as a token to any server.
+"""
 
 import os
 import shlex

@@ -7,6 +7,9 @@ A running node must never do this, because the last entries of a log may be unco
 the surviving logs, the one with the highest (last term, last index) contains every committed entry
 that any of them contains (Raft paper §5.4.1). Entries that were only on the lost disks are gone,
 and there is no way to know how many there were.
+
+The backup is restored as a new cluster. Forcing a survivor to elect itself, as etcd's
+`--force-new-cluster` does, would keep the cluster id, and so trust an old member that comes back.
 """
 
 from collections.abc import Iterator, Sequence

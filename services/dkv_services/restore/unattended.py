@@ -1,6 +1,12 @@
 """Decides whether `dkv restore --if-empty`, which runs before every start of a node, should act.
 
 An empty directory may be waiting for the restore, but it may also have been lost since.
+
+So only the first member restores, and only if its deadline has not passed, no peer belongs to a
+cluster, and no timeline may have newer writes. If it misses a peer that is down, the unanimous
+first election still keeps the restored cluster from serving. Recording the restore in the
+repository would take write access. A cluster that loses all volumes before the deadline, and before
+any backup, therefore leaves no trace, and is restored again.
 """
 
 import select

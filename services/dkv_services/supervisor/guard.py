@@ -9,6 +9,9 @@ The command stays in the process group of `dkvctl`, and so keeps the terminal. T
 group, so that neither Ctrl-Z nor a signal to the whole group reaches the guard.
 
 The guard runs without site-packages, and must import only the standard library and `dkv._host`.
+
+A process group of the command's own would not hold children that leave it, and would take the
+terminal from the rest of a pipeline. A cgroup takes privileges that users and containers lack.
 """
 
 import math

@@ -9,6 +9,9 @@ A node catches up after every start, and when it finds a leader again after bein
 is cut off, it cannot learn the cluster's commit index, so it only has to reach its own. That keeps
 the surviving nodes readable after the quorum is lost. A new member may have received only the
 oldest part of the log, so it also has to know that the entry that added it is committed.
+
+Starting new members from a snapshot would not help a member that has restarted. `status` is always
+served, because operators need it to find out why a node does not catch up.
 """
 
 from dkv._limits import INT_MAX

@@ -7,6 +7,10 @@ there are several, the others already belong to a cluster, and the attempt fails
 A node whose options name only itself needs nobody's vote, so it would start a second cluster next
 to the first. Its options must therefore change before its cluster grows. The flag
 `bootstraps_alone` marks a node that still has such options.
+
+Members report that flag in heartbeat responses. A marker file would be lost with the disk, and a
+log entry would not show that the option was removed again. A cluster that has already grown only
+warns, so that operators can still replace failed members.
 """
 
 from dkv_actors.core.raft.core import Raft

@@ -3,6 +3,8 @@
 An attacker who has stolen an old key also has its certificate, which stays valid until it expires.
 However, each certificate for a name has a higher serial number than the previous one. So a member
 may switch to a different key only if that key has a newer certificate.
+
+A list of replaced keys would do the same, but grow without bound.
 """
 
 from collections.abc import Callable

@@ -26,6 +26,13 @@ Two kinds of rejected senders receive a notice that makes them exit:
 
 One compromised member must not be able to stop a node that has data. So Removed takes effect only
 when it comes from a majority of the other voters, and DiskReplaced from a majority of all voters.
+
+Accepting any leader, as the Raft paper does, would let a removed member pose as one. Accepting only
+some messages from strangers would not help: those that a lagging node needs are the dangerous ones.
+The price is that a node must be replaced if all its peers were replaced while it was offline.
+
+Check 4 prefers the process that was heard first. Followers rarely talk to each other, so a newly
+elected leader may prefer a clone.
 """
 
 from dataclasses import dataclass

@@ -7,6 +7,9 @@ its predecessor had found, even after restarts.
 When a majority of the voters agrees, the leader appends their hash to the log. A replica with a
 different hash stops when it applies that entry. If the hashes differ and none has a majority,
 nobody knows which replica is right. Then all replicas keep running, and the leader logs an error.
+
+Comparing with the leader's hash would stop the healthy followers of a faulty leader. Stopping at
+any mismatch would end the cluster although a third member could still show who is right.
 """
 
 from collections import Counter

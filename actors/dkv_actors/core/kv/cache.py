@@ -8,6 +8,10 @@ Eviction is first in, first out, so a hit costs only a dictionary lookup. A scan
 cache would evict everything, including its own versions before it is repeated. A full cache
 therefore admits only some of a scan's misses (bimodal insertion: Qureshi et al., "Adaptive
 Insertion Policies for High Performance Caching", ISCA 2007).
+
+Writes do not fill the cache: every put would pay on every replica, and an import would evict what
+is read. Segmented LRU would add work to every hit, to avoid misses that cost one query. Serialized
+responses are not cached, because gets, lists and events would each need their own form.
 """
 
 from collections import deque

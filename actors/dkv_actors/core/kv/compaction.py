@@ -15,6 +15,10 @@ it starts, in ascending order of ids. This order has three effects:
 
 The tombstones of the compacted revision itself are kept until the next compaction, because a watch
 may start at that revision.
+
+Purging while the entry is applied would stall the cluster, and smaller rounds would rewrite a page
+for each version. Finding garbage by reading its successors would save 8 bytes of memory per
+version, at three times the CPU time. Because nothing is read, purging verifies no checksums.
 """
 
 from collections.abc import Iterator

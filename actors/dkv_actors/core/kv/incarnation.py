@@ -4,6 +4,9 @@ Clients may keep running while a cluster is wiped and recreated, or restored twi
 The new cluster must not accept their old sessions, watch cursors and page tokens. Its first leader
 therefore puts a random nonce into the BOOTSTRAPPED log entry, before any client is served. The
 cluster id, session ids and page tokens all depend on that nonce.
+
+Revisions do not depend on it, because people read and type them. A rollback of all data directories
+keeps the nonce, so session ids also skip ahead by a random amount with each new leader.
 """
 
 from typing import NamedTuple

@@ -9,7 +9,13 @@ lacks the lease, or the lease had more keys than one entry can delete. EXPIRE en
 keys in batches.
 
 The number of leases is limited, and each owner has a share of that limit. The last part of both is
-reserved for *short* leases, such as those of locks (see `Leases.has_room`).
+reserved for *short* leases, such as those of locks (see `Leases.has_room`), because some programs
+leave a long lease behind at every write. A leak of short leases heals within a minute.
+
+The limit follows from backups, whose first part lists all leases, and must cross a slow link within
+a connection's heartbeat timeout. Leases have no history, so they cannot be read in parts. Counting
+them against the quota instead would let a leak stop all writes. Leases without keys are never
+evicted, because their holders may be about to attach one.
 """
 
 from collections import Counter

@@ -7,6 +7,9 @@ of their keys. Without this index, finding a contender's predecessor would mean 
 The index is derived from the keys and never stored, so it does not matter which client wrote them.
 It identifies a lock by a hash of its name, because copies of long names would triple the memory
 that their keys need.
+
+Sorting a range by create revision, as etcd does, would visit every contender. An index of all keys
+would cost memory for each, and etcd's clients could not share a lock made of sequential keys.
 """
 
 from hashlib import sha256

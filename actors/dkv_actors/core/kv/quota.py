@@ -10,6 +10,9 @@ The leader records its quota in each entry, so all replicas decide alike, whatev
 
 The margin starts at the size that the first claim finds, which may be far above a lowered quota.
 Its end is replicated, so that restarts and elections cannot move it.
+
+Rejected writes pass through the log. The leader cannot reject them earlier: it knows neither their
+net effect nor that of the writes in flight, and would have to reject their whole message.
 """
 
 from typing import NamedTuple

@@ -16,6 +16,10 @@ The jump is decided in two steps:
 
 Step 2 relies on no cluster being ahead of the clock, so it adds no margin to a usable clock. With a
 margin, a restore could overtake the clock, and the next one could start below it.
+
+With a fixed jump, like etcd's `--bump-revision`, two restores of one backup would issue the same
+revisions. The rate keeps revisions below 10^14 until 2088, because Lua, awk and others print only
+14 digits. The history stays, unlike with `--mark-compacted`, so watches that missed nothing go on.
 """
 
 from collections.abc import Iterable

@@ -11,6 +11,8 @@ Programs often exit without closing their session, so idle sessions are evicted 
 is reached. Sessions are also evicted when one principal's cached responses use too much memory. A
 client that uses an evicted session gets `session_lost`: the outcome of its retry is unknown, but no
 write executes twice.
+
+A shorter idle timeout would not replace eviction, because sessions must outlast an outage.
 """
 
 from bisect import bisect_left, bisect_right, insort

@@ -7,6 +7,9 @@ result.
 Log entries may be applied between two steps, and may add keys or compact the history. After every
 `yield`, a range read must therefore find its position again by key, and check that the revision it
 reads has not been compacted.
+
+The length of a step is estimated from the work done. Measuring it with a clock would make
+simulations nondeterministic.
 """
 
 from collections.abc import Generator

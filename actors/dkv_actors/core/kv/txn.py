@@ -10,6 +10,8 @@ exception is `lock_queue`, whose index has no history. Like a compare, it is eva
 does not see the transaction's own writes.
 
 Two parts do look at the transaction's earlier writes: `take`, and the compare target `present`.
+
+A plain put does not come through here, so that the most common write avoids this overhead.
 """
 
 import re

@@ -19,6 +19,10 @@ A data directory that is restored from an older copy keeps its id, but loses ent
 this, each node remembers the highest committed index that each disk id has acknowledged
 (`raft.acknowledged`). Election messages pass these indexes on as a list (`raft.member_acks`). A
 candidate whose log ends before its acknowledged index has lost entries, and is refused the vote.
+
+Timeouts that grow with each failed term are no substitute for the two rules about slow disks: they
+guess the disks' speed, and waste several terms on finding it. The rules' price is that a refused
+pre-vote costs its sender another timeout if the election in progress fails.
 """
 
 from dkv._limits import MS

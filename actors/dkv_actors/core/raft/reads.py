@@ -12,6 +12,9 @@ Each node asks for one read index for a whole batch of client reads, and a follo
 request to the leader. The follower includes its term. If it is a voter in the leader's term, the
 request proves as much as its response to a new heartbeat would. In a cluster of three, that voter
 and the leader are a majority, so no heartbeat is needed.
+
+Leader leases would save a round trip. But they return stale data if clocks misbehave, and followers
+could not replace a leader at once when its process exits.
 """
 
 from dkv_actors.core.messages.address import GATEWAY, Destination, Peer

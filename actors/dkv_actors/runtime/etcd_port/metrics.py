@@ -2,6 +2,8 @@
 
 The etcd port and the node's --metrics-address both serve this table. A metric that dkv does not
 measure is omitted: a constant would make an alert look as if it were working.
+
+The two processes exchange their measurements. Forwarding a scrape would fail while the port hangs.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

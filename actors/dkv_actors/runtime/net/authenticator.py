@@ -19,6 +19,9 @@ A client may still send an id of its own in the handshake, and libzmq keeps whic
 reads last. The handler therefore replies only after libzmq's I/O thread has read the client's id
 (see `_Barrier`). If the client's id won, two connections could share an id, and libzmq would
 neither deliver nor free the messages of the second.
+
+pyzmq's own handler cannot assign ids, and stops silently on an exception. Checking who last used an
+id before responding would not do either: an attacker can take one over without sending anything.
 """
 
 import mmap

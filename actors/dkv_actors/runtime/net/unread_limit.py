@@ -8,6 +8,11 @@ flow control window (docs/protocol.md) stays below the limit.
 
 This code runs on the thread that authenticates connections (ZeroMQ's ZAP handler), and needs no
 privileges.
+
+The alternatives fail. An attacker can reach any high-water mark. Assuming the worst overhead for
+every frame would disconnect clients that write large values. Pausing a connection with a socket
+filter takes CAP_NET_ADMIN on some kernels. The process's size is no signal, because freed memory is
+not returned to the operating system.
 """
 
 from collections import Counter

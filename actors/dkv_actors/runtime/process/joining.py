@@ -7,6 +7,9 @@ Joining takes two steps:
 2. `join` registers the directory's disk id, once that id is durable.
 
 Both steps are idempotent, so a node that crashes between them can simply be restarted.
+
+An admin must have added the node's name first, or a stolen node certificate could become a member.
+The peer port stays closed to a joining node, which could otherwise disrupt Raft with elections.
 """
 
 from typing import NamedTuple, Protocol

@@ -9,6 +9,9 @@
 
 A node is evicted when the cluster no longer accepts its data directory, which the cluster knows by
 a random disk id. The node then archives the old data, and joins with a new disk id.
+
+Looking for an existing cluster before bootstrapping would delay every first start by a timeout,
+which would prove nothing. If all initial members are wiped at once, they do form a second cluster.
 """
 
 import time

@@ -3,6 +3,9 @@
 The difference matters to the operator: after a repair of the environment the node restarts with all
 its data, whereas a member with corrupt data must be replaced. The decision uses only the type and
 the code of an error, because its text may contain any path.
+
+Every SQLite error is fatal. A failed statement can roll back its whole transaction, including
+changes that the node has already applied in memory.
 """
 
 import errno

@@ -5,6 +5,8 @@ Writes to a deleted file succeed, but are lost when the process exits. So the st
 
 A check normally costs one system call, because creating, deleting or renaming a file updates the
 ctime of its directory.
+
+inotify would be no cheaper, exists only on Linux, and is limited in containers.
 """
 
 import errno

@@ -2,6 +2,11 @@
 
 Each entry is one row, and each batch that the log actor handles is one transaction. Entries are
 returned unverified; the caller checks their checksum chain.
+
+The chain is needed because SQLite can return corrupt rows even if `integrity_check` reports "ok".
+
+Segment files would improve only the worst latency of a sync. The vote, truncation and compaction
+would then each need their own recovery logic and crash tests.
 """
 
 import sqlite3

@@ -31,6 +31,9 @@ from dkv._host.files import exists, sync_directory
 from dkv_actors.runtime.storage.errors import storage_error
 from dkv_actors.runtime.storage.file_guard import FileGuard
 
+# A row of just over half a page takes twice its size, whatever the page size. Larger pages move
+# that waste to larger values, and make a purge write more. Smaller ones save space for values of
+# 1 to 4 KiB, but double the CPU time for large values.
 PAGE_BYTES = 4096
 VACUUM_PAGES = 256  # Free pages that one vacuum step returns to the file system.
 _WAL_HEADER_BYTES = 32

@@ -6,6 +6,8 @@ before SQLite 3.51.3. An error stops the thread and is passed to the store, wher
 
 The thread must reacquire the GIL after each statement, which takes milliseconds on a busy node. One
 statement therefore inserts or deletes hundreds of key versions. See `state_db` for the tables.
+
+Reads have a connection of their own. On a shared one, they would wait for this thread's syncs.
 """
 
 import sqlite3

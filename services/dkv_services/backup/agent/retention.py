@@ -1,4 +1,10 @@
-"""Decide which objects of a timeline are no longer needed."""
+"""Decide which objects of a timeline are no longer needed.
+
+The retention period ends at the agent's time or at the cluster's last write, whichever is earlier.
+So neither a clock that jumps ahead nor a backup that has stopped deletes good objects, and nothing
+more expires while a cluster is idle. A bucket's lifecycle rules would delete the only base of such
+a cluster. Keeping a number of bases would shorten the history after a burst of writes.
+"""
 
 from itertools import takewhile
 from operator import attrgetter

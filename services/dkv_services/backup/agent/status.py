@@ -1,4 +1,10 @@
-"""The agent's clocks and the figures that it reports."""
+"""The agent's clocks and the figures that it reports.
+
+The lag is the time since the last poll whose result can be restored. The age of the last upload
+would grow on an idle cluster, and stay small if segments have no base. The lag is computed when it
+is scraped, so it grows if the agent hangs. It is infinite until a new process has derived it from a
+listing, so repeated crashes cannot hide an outage.
+"""
 
 import math
 from collections.abc import Callable

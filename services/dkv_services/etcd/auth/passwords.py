@@ -2,6 +2,8 @@
 
 `dkvctl` hashes with argon2id. Passwords that are set through etcd's API, or restored from etcd's
 snapshots, have bcrypt hashes. etcd knows only those, so they still work after a move back to etcd.
+
+No password has both hashes, because an attacker would crack the weaker one.
 """
 
 import asyncio

@@ -3,6 +3,10 @@
 A token is `NAME.EXPIRY.SIGNATURE`, signed with an Ed25519 key that is derived from the password at
 each login. The cluster stores only the public key, the user's *token key*. So nothing on a node or
 in a backup can sign a token, and a token contains nothing that could sign another one.
+
+A former member could forge tokens with a key that all nodes share, or one derived from the
+password's hash. An encrypted password as the token could be recovered from a log. Stored tokens
+would make every `etcdctl` command a write, which fails without a quorum.
 """
 
 import re

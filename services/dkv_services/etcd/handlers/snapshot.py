@@ -4,6 +4,8 @@ The first pages of the file point to the last ones, so it must be complete befor
 It is built in a temporary file that has no name, which the operating system frees even if the port
 is killed. That file is on the node's data volume, because /tmp is often held in memory, and may not
 be encrypted like the data.
+
+Reading the data twice instead would double the CPU time, and let a slow client hold up compaction.
 """
 
 import asyncio

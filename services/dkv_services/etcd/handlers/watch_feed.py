@@ -9,6 +9,9 @@ The feed reads as an admin, so its polls do not check any user's permissions. Th
 only when a watch reads from history. Both kinds of read return `access_version`, which changes
 whenever the cluster's permissions do. If the feed sees a new version, each user's watch becomes
 unsynced, so that the node authorizes its key range again.
+
+With one feed, a progress request costs one local read, however many watches its stream has. The
+Kubernetes API server sends ten a second, which a dkv watch per etcd watch would multiply.
 """
 
 import asyncio

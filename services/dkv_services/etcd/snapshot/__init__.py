@@ -8,4 +8,7 @@ The file is a bbolt database followed by its SHA-256 hash.
     writer          converts a dkv backup to a snapshot
     access_rules    converts users and roles, in both directions
     detection       opens a backup in either format
+
+With dkv's own format, etcd's tools could not check the file, and there would be no way back to
+etcd. bbolt itself is not used, because it is a Go library, and trusts the files that it opens.
 """

@@ -4,6 +4,16 @@ This is the only module that uses ngh2, the binding of libnghttp2.
 
 The memory that clients can occupy is limited. Each stream has a `CallMemory` for its task and
 headers. Flow control never holds back a request.
+
+As in etcd, a connection may have any number of streams. A client that reaches a limit silently
+queues its calls, and watches never end to make room.
+
+ngh2 does no I/O, so the port controls buffers and parsing time. It is an alpha release, and
+therefore pinned and fuzzed. Its header validation cannot be turned off, and rejects some old Go
+clients. But h2, and grpclib on top of it, take ten times the CPU time per call. grpcio cannot share
+its port with the JSON gateway, zttp limits streams, httpunk does not report its buffers or floods,
+and an ASGI server would take over connections, TLS and limits. Our own implementation, or rewriting
+frames for ngh2, would have to be hardened against malicious input.
 """
 
 import asyncio

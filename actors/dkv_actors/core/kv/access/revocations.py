@@ -1,4 +1,12 @@
-"""Revocations of certificates and passwords."""
+"""Revocations of certificates and passwords.
+
+The list has a size limit, and a stolen admin key must not be able to fill it and so escape its own
+revocation. Each admin therefore has a few slots beyond the limit. Evicting the oldest revocations
+would let the attacker push one out, and discarding those of a revoked admin would undo good ones.
+
+Deleting a revocation takes a newer certificate, which only the CA can issue. Otherwise two stolen
+keys could reinstate each other.
+"""
 
 from typing import NamedTuple
 

@@ -7,6 +7,8 @@ because the key may have existed before.
 The alternative is to scan the history of all keys, which is better if the range has many keys and
 the history is short, or if most changes are in the range. A scan also finds the oldest changes
 first, whereas a search has no result until it is complete. So the two take turns.
+
+An index of the history by key would cost memory for every version, and time for every write.
 """
 
 from array import array

@@ -6,6 +6,9 @@ deletes are not in the entry, and get a summary of their own.
 
 The log can contain malformed operations, so this module inspects operations in their raw form. An
 unknown operation name is replaced by a placeholder.
+
+Reading the entries from log.db instead would involve all four actors, and Raft could overwrite them
+meanwhile. Clients poll, so slow ones need no flow control.
 """
 
 from collections.abc import Iterator

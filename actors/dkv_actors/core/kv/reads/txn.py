@@ -8,6 +8,8 @@ client later fills in the results from the history.
 
 This has two advantages. The responses that are cached for retries stay small, because they hold
 only placeholders. And a read that fails on one node cannot make the replicas diverge.
+
+The price is the error `result_unavailable` if the revision is compacted before the reads finish.
 """
 
 from collections.abc import Iterator

@@ -12,6 +12,9 @@ A cursor holds the cluster id and a version id.
 A cluster whose data directories were all replaced by older copies keeps its id, and issues the same
 version ids for other changes. A cursor therefore also names the log entry at which it was issued. A
 node serves it only if it has applied that entry, as in Raft's consistency check (thesis, §3.5).
+
+Comparing revisions would not do, because the evidence disappears once the cluster passes the
+watch's revision again. A cursor from before the terms that `terms.py` keeps is accepted unchecked.
 """
 
 from msgspec import Raw
