@@ -64,6 +64,20 @@ class Time(click.ParamType[int]):
         return local
 
 
+class AbsoluteTime(click.ParamType[datetime]):
+    """A time in RFC 3339 format, for an option where "ten minutes ago" makes no sense."""
+
+    name = "time"
+
+    def convert(self, value: Any, param: Any, ctx: Any) -> datetime:
+        """Return the time."""
+        try:
+            datetime.fromisoformat(value.upper())
+        except ValueError:
+            self.fail(f"{value!r} is not a valid time (example: 2026-11-24T09:30:00Z)", param, ctx)
+        return to_datetime(TIME.convert(value, param, ctx))
+
+
 class RevisionOrTime(click.ParamType[int | datetime]):
     """A revision, which is a bare number, or a time."""
 
@@ -78,4 +92,5 @@ class RevisionOrTime(click.ParamType[int | datetime]):
 
 TIME = Time()
 LOCAL_TIME = Time(is_local=True)
+ABSOLUTE_TIME = AbsoluteTime()
 REVISION_OR_TIME = RevisionOrTime()

@@ -29,7 +29,10 @@ from dkv.recipes._scheduled_task.control import (
 from dkv.recipes._scheduled_task.task import AsyncScheduledRun, AsyncScheduledTask
 from dkv.recipes._semaphore import AsyncSemaphore, Semaphore
 from dkv.recipes._snapshot import CacheChange, CacheSnapshot, DecodeFailed
+from dkv.recipes._work_queue.admin import QueueNotFound
 from dkv.recipes._work_queue.blocking import Job, Worker, WorkQueue
+from dkv.recipes._work_queue.bulk import JobReport
+from dkv.recipes._work_queue.check import QueueHealth, QueueProblem
 from dkv.recipes._work_queue.job import AsyncJob
 from dkv.recipes._work_queue.listing import JobInfo
 from dkv.recipes._work_queue.queue import AsyncWorkQueue
@@ -57,9 +60,13 @@ __all__ = [
     "Discovery",
     "Job",
     "JobInfo",
+    "JobReport",
     "LeaderTask",
     "Leadership",
     "Pause",
+    "QueueHealth",
+    "QueueNotFound",
+    "QueueProblem",
     "QueueStatus",
     "ReadWriteLock",
     "Registration",

@@ -12,7 +12,7 @@ create a second key with a lease, so the job becomes available again by itself i
     keys           the layout of a queue's keys
     queue          the methods of producers and workers
     producer       the operation that adds a job
-    cancel         removing a job by its id
+    cancel         removing jobs by their ids
     taker          asking the cluster for jobs
     idle           waiting until there may be some
     clock          the time by which jobs are due
@@ -34,5 +34,9 @@ For operators:
     status          counting its jobs
     listing         listing them
     search          finding the queues below a prefix
+    check           judging a status, for monitoring
+    pause           pausing and resuming
+    triage          retrying and deleting dead letters
     append          the operation that adds an existing job
+    bulk            batches of changes, and their report
 """

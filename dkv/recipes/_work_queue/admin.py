@@ -1,15 +1,36 @@
 """`AsyncQueueAdmin`: the methods of `AsyncWorkQueue` for operators."""
 
 import builtins
+from collections.abc import Sequence
 
-from dkv.client import AsyncClient
-from dkv.recipes._base import Key
+from dkv import _timers, lowlevel
+from dkv._errors import before_write
+from dkv._pause import Pause
+from dkv.client import AsyncClient, Code, Invalid
+from dkv.recipes._base import Key, check_seconds, to_bytes
+from dkv.recipes._work_queue.bulk import JobReport
+from dkv.recipes._work_queue.cancel import cancel_jobs
+from dkv.recipes._work_queue.check import (
+    DEFAULT_MAX_AGE_S,
+    MISSING_ADVICE,
+    QueueHealth,
+    find_problems,
+)
 from dkv.recipes._work_queue.keys import QueueKeys
 from dkv.recipes._work_queue.listing import JobInfo, JobState, list_jobs
+from dkv.recipes._work_queue.pause import pause_queue, resume_queue
 from dkv.recipes._work_queue.search import find_queues
 from dkv.recipes._work_queue.status import QueueStatus, read_status
+from dkv.recipes._work_queue.triage import Triage
+from dkv.recipes._work_queue.view import to_time
 
 DEFAULT_LIMIT = 100
+# Between its last job and its turn as an idle worker, a worker briefly has no key.
+_SECOND_LOOK_DELAY_S = 0.5
+
+
+class QueueNotFound(Invalid):
+    """A queue has no job, dead letter, pause or waiting worker, so its name may be misspelled."""
 
 
 class AsyncQueueAdmin:
@@ -69,3 +90,130 @@ class AsyncQueueAdmin:
         return await list_jobs(
             self._kv, self._keys, self._dead_letter_keys, state, limit, values=values
         )
+
+    async def retry(self, *job_ids: str, all: bool = False) -> JobReport:  # noqa: A002
+        """Move dead letters to the back of the queue, with their ids and no failed attempts.
+
+        Each letter moves atomically. One that is claimed stays, and so does a unique job whose
+        name another job has.
+
+        Args:
+            *job_ids: The letters' ids. They are found in any of this queue's dead-letter queues,
+                whichever queue they come from.
+            all: Instead, retry all that this queue has when the call begins.
+
+        Returns:
+            How many were retried, and why the others were not.
+
+        Raises:
+            Invalid: Both `job_ids` and `all` are given.
+            Uncertain: Only some may have been retried. It is safe to repeat the call.
+        """
+        return await self._triage(job_ids, all=all, retries=True)
+
+    async def cancel(self, job_id: str, *, dead: bool = False) -> bool:
+        """Remove a job that is waiting or delayed. Once it has been retried, this scans all keys.
+
+        Args:
+            job_id: The id that `put` returned.
+            dead: Delete the dead letter with this id instead.
+
+        Returns:
+            True if the job was removed, and will not start. False if it is running or gone.
+
+        Raises:
+            Uncertain: The job may have been removed.
+        """
+        return bool(await self.cancel_many(job_id, dead=dead))
+
+    async def cancel_many(self, *job_ids: str, dead: bool = False, all: bool = False) -> JobReport:  # noqa: A002
+        """Do what `cancel` does for any number of jobs, with one scan for all of them.
+
+        Args:
+            *job_ids: The jobs' ids.
+            dead: Delete dead letters instead. They are selected as by `retry`.
+            all: With `dead`, delete all that this queue has when the call begins.
+
+        Returns:
+            How many were removed, and why the others were not.
+
+        Raises:
+            Invalid: `all` is given with `job_ids`, or without `dead`.
+            Uncertain: Only some may have been removed. It is safe to repeat the call.
+        """
+        if dead:
+            return await self._triage(job_ids, all=all, retries=False)
+        if all:
+            raise Invalid(Code.BAD_REQUEST, "`all` selects only dead letters; add `dead=True`")
+        return await cancel_jobs(self._kv, self._keys, map(to_bytes, job_ids))
+
+    async def pause(self, duration: float | None = None, *, allow_missing: bool = False) -> Pause:
+        """Let no worker take a job. Running jobs continue, and `put` still works.
+
+        If the queue is already paused, this replaces the end and the author of that pause.
+
+        Args:
+            duration: Seconds until the pause ends by itself. Default: it lasts until `resume`.
+            allow_missing: Pause even a queue that has neither jobs nor workers.
+
+        Returns:
+            The pause.
+
+        Raises:
+            QueueNotFound: The queue has neither jobs nor workers.
+            Invalid: `duration` is not positive, or the cluster is below feature level 7.
+        """
+        with before_write():
+            if not allow_missing and not (await self._read_settled_status()).exists:
+                message = f"queue {self._keys.name!r} has neither jobs nor workers"
+                raise QueueNotFound(Code.BAD_REQUEST, f"{message}; {MISSING_ADVICE}")
+            return await pause_queue(self._kv, self._keys, duration)
+
+    async def resume(self) -> bool:
+        """End the pause.
+
+        Returns:
+            Whether the queue was paused.
+        """
+        with before_write():
+            return await resume_queue(self._kv, self._keys)
+
+    async def check(
+        self, *, max_age: float = DEFAULT_MAX_AGE_S, allow_missing: bool = False
+    ) -> QueueHealth:
+        """Check the queue, for monitoring.
+
+        It fails if it has dead letters, an old waiting job, a pause without an end, or a
+        dead-letter queue that this client may not read.
+
+        Args:
+            max_age: Seconds for which a job may wait. No job is old during a pause, nor for this
+                long after it.
+            allow_missing: Accept a queue that has neither jobs nor workers. Otherwise that fails,
+                because the name may be misspelled.
+
+        Returns:
+            The status and its problems. The result is true if there are none.
+
+        Raises:
+            Invalid: `max_age` is negative.
+        """
+        check_seconds("max_age", max_age)
+        status = await (self.status() if allow_missing else self._read_settled_status())
+        now = to_time(round(lowlevel.wall_time(self._kv) * 1_000))
+        problems = find_problems(status, now, max_age, allow_missing=allow_missing)
+        return QueueHealth(status, tuple(problems))
+
+    async def _read_settled_status(self) -> QueueStatus:
+        """Read the status, and once more if the queue seems not to exist."""
+        if (status := await self.status()).exists:
+            return status
+        await _timers.sleep(_SECOND_LOOK_DELAY_S)
+        return await self.status()
+
+    async def _triage(self, job_ids: Sequence[str], *, all: bool, retries: bool) -> JobReport:  # noqa: A002
+        if job_ids and all:
+            raise Invalid(Code.BAD_REQUEST, "pass either ids or `all=True`, not both")
+        triage = Triage(self._kv, self._keys, self._dead_letter_keys, retries=retries)
+        with before_write():
+            return await triage.run(None if all else map(to_bytes, job_ids))

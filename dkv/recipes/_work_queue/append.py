@@ -11,16 +11,19 @@ def build_append(job: JobKeys, value: bytes, also: Sequence[Do] = ()) -> Do:
     """Return an operation that adds a job behind all others, and ahead of later puts.
 
     Args:
-        job: The job's queue, lane, id and count of failures. The cluster assigns its position, so
-            it must not be a delayed job. A unique job reserves its name, which needs feature
-            level 7, unless it is a dead letter.
+        job: The job's queue, lane, id and count of failures. The cluster assigns its position,
+            except that a delayed job keeps its own. A unique job reserves its name, which needs
+            feature level 7, unless it is a dead letter.
         value: The job's value.
         also: Operations to execute only if the job is added.
 
     Returns:
         An operation whose result is False if another job holds the name, and otherwise True.
     """
-    put = Do.put(job.lane, value, sequential=True, suffix=job.position_suffix)
+    if job.due_ms is None:
+        put = Do.put(job.lane, value, sequential=True, suffix=job.position_suffix)
+    else:
+        put = Do.put(job.job, value)
     if job.lane == job.queue.jobs or not (name := job.name):
         return lowlevel.map_result(Do.txn(then=[put, *also]), bool)
     holders = name[: name.rindex(b"/") + 1]

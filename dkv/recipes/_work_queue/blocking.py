@@ -263,20 +263,6 @@ class WorkQueue(QueueAdmin):
         """
         return self._inner.put_operation(value, delay=delay, at=at, unique=unique)
 
-    def cancel(self, job_id: str) -> bool:
-        """Remove a job that is waiting or delayed. Once it has been retried, this scans all keys.
-
-        Args:
-            job_id: The id that `put` returned.
-
-        Returns:
-            True if the job was removed, and will not start. False if it is running or gone.
-
-        Raises:
-            Uncertain: The job may have been removed.
-        """
-        return self._background.run(self._inner.cancel, job_id)
-
     def count(self) -> int:
         """Count the jobs that have not been acknowledged.
 

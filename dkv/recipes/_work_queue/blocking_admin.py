@@ -4,10 +4,13 @@ import builtins
 from functools import partial
 
 from dkv import lowlevel
+from dkv._pause import Pause
 from dkv.client import Client
 from dkv.lowlevel import BackgroundRunner
 from dkv.recipes._base import Key
 from dkv.recipes._work_queue.admin import DEFAULT_LIMIT, AsyncQueueAdmin
+from dkv.recipes._work_queue.bulk import JobReport
+from dkv.recipes._work_queue.check import DEFAULT_MAX_AGE_S, QueueHealth
 from dkv.recipes._work_queue.listing import JobInfo, JobState
 from dkv.recipes._work_queue.status import QueueStatus
 
@@ -58,3 +61,107 @@ class QueueAdmin:
             Invalid: `state` or `limit` is out of range.
         """
         return self._background.run(partial(self._inner.list, state, limit=limit, values=values))
+
+    def retry(self, *job_ids: str, all: bool = False) -> JobReport:  # noqa: A002
+        """Move dead letters to the back of the queue, with their ids and no failed attempts.
+
+        Each letter moves atomically. One that is claimed stays, and so does a unique job whose
+        name another job has.
+
+        Args:
+            *job_ids: The letters' ids. They are found in any of this queue's dead-letter queues,
+                whichever queue they come from.
+            all: Instead, retry all that this queue has when the call begins.
+
+        Returns:
+            How many were retried, and why the others were not.
+
+        Raises:
+            Invalid: Both `job_ids` and `all` are given.
+            Uncertain: Only some may have been retried. It is safe to repeat the call.
+        """
+        return self._background.run(partial(self._inner.retry, *job_ids, all=all))
+
+    def cancel(self, job_id: str, *, dead: bool = False) -> bool:
+        """Remove a job that is waiting or delayed. Once it has been retried, this scans all keys.
+
+        Args:
+            job_id: The id that `put` returned.
+            dead: Delete the dead letter with this id instead.
+
+        Returns:
+            True if the job was removed, and will not start. False if it is running or gone.
+
+        Raises:
+            Uncertain: The job may have been removed.
+        """
+        return self._background.run(partial(self._inner.cancel, job_id, dead=dead))
+
+    def cancel_many(self, *job_ids: str, dead: bool = False, all: bool = False) -> JobReport:  # noqa: A002
+        """Do what `cancel` does for any number of jobs, with one scan for all of them.
+
+        Args:
+            *job_ids: The jobs' ids.
+            dead: Delete dead letters instead. They are selected as by `retry`.
+            all: With `dead`, delete all that this queue has when the call begins.
+
+        Returns:
+            How many were removed, and why the others were not.
+
+        Raises:
+            Invalid: `all` is given with `job_ids`, or without `dead`.
+            Uncertain: Only some may have been removed. It is safe to repeat the call.
+        """
+        return self._background.run(partial(self._inner.cancel_many, *job_ids, dead=dead, all=all))
+
+    def pause(self, duration: float | None = None, *, allow_missing: bool = False) -> Pause:
+        """Let no worker take a job. Running jobs continue, and `put` still works.
+
+        If the queue is already paused, this replaces the end and the author of that pause.
+
+        Args:
+            duration: Seconds until the pause ends by itself. Default: it lasts until `resume`.
+            allow_missing: Pause even a queue that has neither jobs nor workers.
+
+        Returns:
+            The pause.
+
+        Raises:
+            QueueNotFound: The queue has neither jobs nor workers.
+            Invalid: `duration` is not positive, or the cluster is below feature level 7.
+        """
+        return self._background.run(
+            partial(self._inner.pause, duration, allow_missing=allow_missing)
+        )
+
+    def resume(self) -> bool:
+        """End the pause.
+
+        Returns:
+            Whether the queue was paused.
+        """
+        return self._background.run(self._inner.resume)
+
+    def check(
+        self, *, max_age: float = DEFAULT_MAX_AGE_S, allow_missing: bool = False
+    ) -> QueueHealth:
+        """Check the queue, for monitoring.
+
+        It fails if it has dead letters, an old waiting job, a pause without an end, or a
+        dead-letter queue that this client may not read.
+
+        Args:
+            max_age: Seconds for which a job may wait. No job is old during a pause, nor for this
+                long after it.
+            allow_missing: Accept a queue that has neither jobs nor workers. Otherwise that fails,
+                because the name may be misspelled.
+
+        Returns:
+            The status and its problems. The result is true if there are none.
+
+        Raises:
+            Invalid: `max_age` is negative.
+        """
+        return self._background.run(
+            partial(self._inner.check, max_age=max_age, allow_missing=allow_missing)
+        )

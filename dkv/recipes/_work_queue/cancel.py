@@ -1,29 +1,58 @@
-"""Removes a job by its id, unless a worker holds it."""
+"""Removes jobs by their ids, unless workers hold them."""
 
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 
 from dkv.client import AsyncClient, Compacted, Do, If, Outcome
-from dkv.recipes._work_queue.keys import WAITING_CLAIM, JobKeys, QueueKeys
+from dkv.recipes._work_queue.bulk import JobReport, ReportBuilder, in_batches
+from dkv.recipes._work_queue.keys import WAITING_CLAIM, JobKeys, QueueKeys, parse_id
+from dkv.recipes._work_queue.view import PAGE_KEYS
 
 # No job has a longer id, and its keys could be too long for a request.
 _MAX_ID_BYTES = 85
+_KEYS_PER_JOB = 13
 
 
-async def cancel_job(kv: AsyncClient, queue: QueueKeys, job_id: bytes) -> bool:
-    """Remove a job, and return whether that has happened."""
-    if len(job_id) > _MAX_ID_BYTES:
-        return False
-    first = queue.first_keys(job_id)
-    job: JobKeys | None = first if first.id == job_id else None
-    while job:
-        outcome = await kv.txn([If.exists(job.job)], [build_cancel(job)])
-        if outcome:
-            return is_cancelled(outcome.results[0])
-        with suppress(Compacted):
-            job = await locate_job(kv, queue, job_id, outcome.store_revision)
-            if not job and first.name:
-                await _free_name(kv, first.name, outcome.store_revision)
-    return False
+async def cancel_jobs(kv: AsyncClient, queue: QueueKeys, job_ids: Iterable[bytes]) -> JobReport:
+    """Remove jobs. Those that have moved are found in one scan, unless they move again."""
+    report = ReportBuilder("cancelling")
+    jobs = []
+    for job_id in dict.fromkeys(job_ids):
+        first = queue.first_keys(job_id)
+        if len(job_id) <= _MAX_ID_BYTES and first.id == job_id:
+            jobs.append(first)
+        else:
+            report.add(job_id, "not_found")
+    with report.explain_errors():
+        while jobs:
+            jobs, revision = await _cancel_in_place(kv, jobs, report)
+            with suppress(Compacted):
+                moved = await locate_jobs(kv, queue, {job.id for job in jobs}, revision)
+                for job in jobs:
+                    if job.id not in moved:
+                        report.add(job.id, "not_found")
+                        if job.name:
+                            await _free_name(kv, job.name, revision)
+                jobs = list(moved.values())
+    return report.build()
+
+
+async def _cancel_in_place(
+    kv: AsyncClient, jobs: list[JobKeys], report: ReportBuilder
+) -> tuple[list[JobKeys], int]:
+    """Return the jobs that are not at their positions, and the last transaction's revision."""
+    missing = []
+    revision = 0
+    for batch in in_batches(jobs, lambda job: _KEYS_PER_JOB * len(job.attempts)):
+        attempts = [Do.txn([If.exists(job.job)], [build_cancel(job)]) for job in batch]
+        outcome = await kv.txn(then=attempts)
+        revision = outcome.store_revision
+        for job, result in zip(batch, outcome.results, strict=True):
+            if result:
+                report.add(job.id, None if is_cancelled(result.results[0]) else "running")
+            else:
+                missing.append(job)
+    return missing, revision
 
 
 def build_cancel(job: JobKeys) -> Do:
@@ -39,16 +68,23 @@ def is_cancelled(outcome: Outcome) -> bool:
     return bool(outcome or outcome.results[0])
 
 
-async def locate_job(
-    kv: AsyncClient, queue: QueueKeys, job_id: bytes, revision: int
-) -> JobKeys | None:
-    """Search the keys of all lanes for a job that may have moved."""
+async def locate_jobs(
+    kv: AsyncClient, queue: QueueKeys, job_ids: Collection[bytes], revision: int
+) -> dict[bytes, JobKeys]:
+    """Search the keys of all lanes for jobs that may have moved, and return them by their ids."""
+    found: dict[bytes, JobKeys] = {}
     for lane in reversed(queue.lanes):
-        items = kv.list(lane, revision=revision, keys_only=True, consistency="linearizable")
-        async for item in items:
-            if item.key.endswith(job_id) and (job := queue.find_job(item.key)) and job.id == job_id:
-                return job
-    return None
+        if len(found) == len(job_ids):
+            break
+        async for item in kv.list(
+            lane, revision=revision, keys_only=True, limit=PAGE_KEYS, consistency="linearizable"
+        ):
+            position = item.key[len(lane) :]
+            if (job_id := parse_id(position)) in job_ids:
+                found[job_id] = JobKeys(queue, lane, position)
+                if len(found) == len(job_ids):
+                    break
+    return found
 
 
 async def _free_name(kv: AsyncClient, name: bytes, revision: int) -> None:

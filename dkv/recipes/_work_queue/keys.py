@@ -63,6 +63,11 @@ def parse_due(position: bytes) -> int | None:
     return int(match[1], 16) if match else None
 
 
+def parse_id(position: bytes) -> bytes:
+    """Return the id of the job at a position. This is faster than `JobKeys`."""
+    return position.rpartition(_RETRY_SEPARATOR)[2]
+
+
 class QueueKeys:
     """The keys and key prefixes of the queue `name`."""
 

@@ -19,7 +19,6 @@ from dkv.recipes._base import (
     to_bytes,
 )
 from dkv.recipes._work_queue.admin import AsyncQueueAdmin
-from dkv.recipes._work_queue.cancel import cancel_job
 from dkv.recipes._work_queue.claim import Claim, QueueContext, release_all
 from dkv.recipes._work_queue.claim_lease import LeaseSource
 from dkv.recipes._work_queue.clock import QueueClock
@@ -153,20 +152,6 @@ class AsyncWorkQueue(AsyncQueueAdmin):
         """
         due_ms = find_due_ms(self._kv, delay, at)
         return build_put(self._kv, self._keys, to_bytes(value), due_ms, unique)
-
-    async def cancel(self, job_id: str) -> bool:
-        """Remove a job that is waiting or delayed. Once it has been retried, this scans all keys.
-
-        Args:
-            job_id: The id that `put` returned.
-
-        Returns:
-            True if the job was removed, and will not start. False if it is running or gone.
-
-        Raises:
-            Uncertain: The job may have been removed.
-        """
-        return await cancel_job(self._kv, self._keys, to_bytes(job_id))
 
     async def count(self) -> int:
         """Count the jobs that have not been acknowledged.

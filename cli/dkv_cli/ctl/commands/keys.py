@@ -90,7 +90,7 @@ def put(
     # The revision that the key must have. A key that does not exist has revision 0.
     expected = 0 if if_absent else if_revision
     condition: dict[str, Any] = {} if expected is None else {"expected": expected}
-    data = _read_value(value, path)
+    data = read_value(value, path)
     with global_options.client() as client:
         check_value_size(client, data)
         result = client.put(key, data, **condition, **lease_options)
@@ -125,7 +125,8 @@ def _warn_if_lease_detached(client: Client, key: bytes, previous_revision: int) 
             print_note(f"warning: {message}; use --ignore-lease to avoid this")
 
 
-def _read_value(value: bytes | None, path: Path | None) -> bytes:
+def read_value(value: bytes | None, path: Path | None) -> bytes:
+    """Return the value that a VALUE argument or --file gives."""
     if (value is None) == (path is None):
         raise click.UsageError(
             "specify exactly one value: a VALUE argument, - for standard input, or --file FILE"

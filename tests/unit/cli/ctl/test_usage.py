@@ -217,6 +217,8 @@ def test_help_lists_every_command_in_exactly_one_section(run: Run) -> None:
         heading: re.findall(r"^  (\S+) +\w", sections[heading], re.MULTILINE)
         for heading in COMMANDS_BY_SECTION
     }
-    assert commands["Locks, elections and leases"] == ["lock", "elect", "cron", "schedule", "lease"]
+    assert (
+        " ".join(commands["Locks, elections and leases"]) == "lock elect cron schedule queue lease"
+    )
     assert sorted(name for names in commands.values() for name in names) == sorted(cli.commands)
     assert "--endpoint" in sections["Options"]

@@ -1,0 +1,148 @@
+"""Prints the results of `dkvctl queue`."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
+from dkv.recipes import JobInfo, JobReport, QueueHealth, QueueStatus
+from dkv.recipes._base import to_bytes
+from dkv_cli.ctl.pauses import format_pause, pause_to_json, to_ms
+from dkv_cli.exit_codes import CommandError, Exit
+from dkv_cli.output import print_note, print_result, print_rows, print_warning
+from dkv_services.formatting.json_values import JsonObject
+from dkv_services.formatting.text import escape, format_count, format_time_span, format_timestamp
+
+_STATUS_COLUMNS = ("name", "waiting", "running", "delayed", "dead", "oldest", "pause")
+_JOB_COLUMNS = ("id", "state", "attempts", "time", "host")
+_LETTER_COLUMNS = ("id", "attempts", "error", "host", "time", "location")
+_MAX_SHOWN_IDS = 10
+_ADVICE_BY_CAUSE = {
+    "not_found": "not found",
+    "running": "a worker holds it",
+    "name_taken": "another job has its unique name",
+    "unmarked": "it may come from another queue; if not, pass its id",
+    "no_space": "the storage quota is exceeded",
+}
+
+
+def print_statuses(output_format: str, statuses: Sequence[QueueStatus]) -> None:
+    """Print the result of `status`."""
+    _print_status_rows(output_format, statuses, [_status_to_json(status) for status in statuses])
+    for status in statuses:
+        for name in status.unreadable:
+            print_warning(
+                f"the dead letters of {escape(status.name)} in {escape(name)} are not counted, "
+                "because you may not read them"
+            )
+
+
+def print_health(output_format: str, results: Sequence[QueueHealth]) -> None:
+    """Print the result of `check`, and raise `CommandError` if there are problems."""
+    rows = [
+        _status_to_json(each.status) | {"problems": [found._asdict() for found in each.problems]}
+        for each in results
+    ]
+    _print_status_rows(output_format, [each.status for each in results], rows)
+    lines = [
+        f"  {escape(each.status.name)}: {escape(problem.message)}"
+        for each in results
+        for problem in each.problems
+    ]
+    if lines:
+        heading = f"found {format_count(len(lines), 'problem')}:"
+        raise CommandError("\n".join([heading, *lines]), Exit.UNHEALTHY)
+
+
+def _status_to_json(status: QueueStatus) -> JsonObject:
+    age = status.oldest_age
+    return {
+        "name": to_bytes(status.name),
+        "waiting": status.waiting,
+        "running": status.running,
+        "delayed": status.delayed,
+        "dead": status.dead,
+        "oldest_age_ms": None if age is None else round(age * 1_000),
+        "pause": pause_to_json(status.pause) if status.pause else None,
+        "exists": status.exists,
+        "dead_letter_queues": [to_bytes(name) for name in status.dead_letter_queues],
+        "unreadable": [to_bytes(name) for name in status.unreadable],
+    }
+
+
+def _print_status_rows(
+    output_format: str, statuses: Sequence[QueueStatus], rows: list[JsonObject]
+) -> None:
+    now = datetime.now(UTC)
+    by_name = {to_bytes(status.name): status for status in statuses}
+
+    def to_cells(row: JsonObject) -> JsonObject:
+        status = by_name[row["name"]]
+        return row | {
+            "oldest": None if status.oldest_age is None else format_time_span(status.oldest_age),
+            "pause": format_pause(status.pause, now) if status.pause else None,
+        }
+
+    print_rows(output_format, rows, _STATUS_COLUMNS, to_cells)
+
+
+def print_jobs(output_format: str, jobs: Sequence[JobInfo], *, dead: bool, values: bool) -> None:
+    """Print the result of `list`."""
+    columns = (*(_LETTER_COLUMNS if dead else _JOB_COLUMNS), *(("value",) if values else ()))
+    rows = (_job_to_json(job) | ({"value": job.value} if values else {}) for job in jobs)
+    print_rows(output_format, rows, columns, _job_to_cells)
+    if count := sum(job.is_unmarked for job in jobs):
+        print_note(
+            f"{format_count(count, 'dead letter')} may come from other queues, so --all skips "
+            "them; see `is_unmarked` in -o json"
+        )
+
+
+def _job_to_json(job: JobInfo) -> JsonObject:
+    return {
+        "id": to_bytes(job.id),
+        "state": job.state,
+        "attempts": job.attempts,
+        "time_ms": to_ms(job.time),
+        "host": to_bytes(job.host),
+        "error": job.error,
+        "location": job.location,
+        "is_unmarked": job.is_unmarked,
+    }
+
+
+def _job_to_cells(row: JsonObject) -> JsonObject:
+    return row | {
+        "state": f"{row['state']} ({row['error']})" if row["error"] else row["state"],
+        "time": None if row["time_ms"] is None else format_timestamp(row["time_ms"]),
+    }
+
+
+def print_report(output_format: str, report: JobReport, verb: str, noun: str) -> None:
+    """Print the result of `retry` or `cancel`, and raise `CommandError` if jobs were skipped.
+
+    Args:
+        output_format: The output format.
+        report: The result.
+        verb: What was done, such as "retried".
+        noun: To what, such as "dead letter".
+    """
+    record = {
+        "count": report.count,
+        "skipped": [{"id": to_bytes(key), "cause": cause} for key, cause in report.skipped.items()],
+        "other_queues": report.other_queues,
+    }
+    print_result(output_format, record, f"{verb} {format_count(report.count, noun)}")
+    if report.other_queues:
+        print_note(f"left {format_count(report.other_queues, noun)} of other queues alone")
+    if report:
+        return
+    ids_by_cause = defaultdict(list)
+    for job_id, cause in report.skipped.items():
+        ids_by_cause[cause].append(job_id)
+    lines = [f"skipped {format_count(len(report.skipped), noun)}:"]
+    for cause, ids in ids_by_cause.items():
+        lines += [f"  {escape(each)}: {_ADVICE_BY_CAUSE[cause]}" for each in ids[:_MAX_SHOWN_IDS]]
+        if len(ids) > _MAX_SHOWN_IDS:
+            lines.append(f"  and {len(ids) - _MAX_SHOWN_IDS:,} more like that; -o json lists all")
+    is_missing = not report.count and set(ids_by_cause) == {"not_found"}
+    raise CommandError("\n".join(lines), Exit.NOT_FOUND if is_missing else Exit.FAILED)

@@ -1,0 +1,53 @@
+"""Pauses and resumes a queue. `Taker` is what honours the pause.
+
+Resuming overwrites the key with a pause that has ended by every host's clock. Its timestamp then
+tells `check` since when the workers have had the chance to catch up.
+"""
+
+from datetime import UTC, datetime
+
+from dkv import lowlevel
+from dkv._pause import Pause, begin_pause, encode_pause, parse_pause
+from dkv.client import AsyncClient, Code, Do, If, Rejected
+from dkv.recipes._work_queue.feature_level import explain_level, require_level
+from dkv.recipes._work_queue.keys import QueueKeys
+from dkv.recipes._work_queue.view import to_time
+
+_ENDED = encode_pause(Pause(to_time(0), to_time(0)))
+
+
+async def pause_queue(kv: AsyncClient, queue: QueueKeys, duration: float | None) -> Pause:
+    """Begin a pause, or replace the end of the current one."""
+    while True:
+        item = await kv.get(queue.pause, consistency="linearizable")
+        pause = begin_pause(_now(kv), duration, parse_pause(item) if item else None)
+        is_unchanged = If.mod_revision(queue.pause) == (item.mod_revision if item else 0)
+        with explain_level(f"pause queue {queue.name!r}"):
+            outcome = await kv.txn(
+                [require_level(queue.pause), is_unchanged],
+                [Do.put(queue.pause, encode_pause(pause)), Do.get(queue.pause)],
+            )
+        if outcome:
+            return parse_pause(outcome.results[-1])
+
+
+async def resume_queue(kv: AsyncClient, queue: QueueKeys) -> bool:
+    """End the pause, and return whether there was one."""
+    while True:
+        item = await kv.get(queue.pause, consistency="linearizable")
+        if item is None or not parse_pause(item).is_active(_now(kv)):
+            return False
+        is_unchanged = If.mod_revision(queue.pause) == item.mod_revision
+        try:
+            outcome = await kv.txn([is_unchanged], [Do.put(queue.pause, _ENDED)])
+        except Rejected as error:
+            if error.code not in (Code.QUOTA_EXCEEDED, Code.DISK_LOW):
+                raise
+            # It may be the paused queue that has filled the space.
+            outcome = await kv.txn([is_unchanged], [Do.delete(queue.pause)])
+        if outcome:
+            return True
+
+
+def _now(kv: AsyncClient) -> datetime:
+    return datetime.fromtimestamp(lowlevel.wall_time(kv), UTC)
