@@ -22,7 +22,7 @@ MAX_FILE_BYTES = 4_096
 _MAX_COPY_BYTES = 1024 * 1024  # More than any key, bundle or trust file may have.
 _MOUNT_HINT = (
     "mount it with mode 0440 and owner root, or with mode 0400 and the current user as owner "
-    '(see "Key file permissions" in docs/reference/certificates.md)'
+    '(see "Key file permissions" in docs/certificates.md)'
 )
 
 
