@@ -80,7 +80,7 @@ _ADVICE_BY_CLASS = {
     StorageBusyError: "check the server and the connection to it",
     StorageUnreachableError: "check the server and the connection to it",
     StorageDeniedError: (
-        "check the credentials' permissions (docs/reference/backup.md#bucket-permissions)"
+        "check the credentials' permissions (docs/operations/backup.md#bucket-permissions)"
     ),
 }
 
