@@ -79,7 +79,6 @@ subtrees:
           - file: docs/reference/lowlevel
       - file: docs/reference/client-behaviour
       - file: docs/reference/guarantees
-      - file: docs/reference/restore
       - file: docs/reference/dashboard
       - file: docs/operations/reference
       - file: docs/limits
