@@ -1,6 +1,6 @@
 # Three PostgreSQL servers managed by Patroni, which uses dkv's etcd API for leader election. In .env:
 #   COMPOSE_FILE=compose.yaml:etcd.yaml:patroni.yaml
-# See docs/patroni.md for details.
+# See docs/etcd-applications.md for details.
 
 x-server: &server
   # Each server builds the image, from cached layers. Compose would otherwise try to pull it.

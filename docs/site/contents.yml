@@ -62,9 +62,9 @@ subtrees:
   - caption: Replacing etcd
     entries:
       - file: docs/migrating-from-etcd
+      - file: docs/etcd-clients
+      - file: docs/etcd-applications
       - file: docs/etcd-api
-      - file: docs/patroni
-      - file: docs/kubernetes-store
 
   - caption: Reference
     entries:

@@ -1,4 +1,4 @@
-"""Runs HAProxy or nginx in front of an etcd port, configured as in docs/migrating-from-etcd.md."""
+"""Runs HAProxy or nginx in front of an etcd port, configured as in docs/etcd-clients.md."""
 
 import re
 import shutil
@@ -27,7 +27,7 @@ also_through_proxies = pytest.mark.parametrize(
     ],
 )
 
-_DOCUMENTATION = Path(__file__).parents[3] / "docs/migrating-from-etcd.md"
+_DOCUMENTATION = Path(__file__).parents[3] / "docs/etcd-clients.md"
 _DOCUMENTED_CONFIGS = {
     "haproxy": r"```text\n(global\n.*?)```",
     "haproxy-tcp": r"```text\n(listen etcd\n.*?)```",

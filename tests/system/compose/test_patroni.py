@@ -17,7 +17,7 @@ SERVERS = ("pg1", "pg2", "pg3")
 def patroni(project: Project) -> Iterator[None]:
     ports = {f"POSTGRES_PORT_{n}": str(port) for n, port in enumerate(free_ports(3), 1)}
     project.configure(**ports)
-    settings = read_blocks("Try Patroni with Docker Compose", "docs/patroni.md")[0]
+    settings = read_blocks("Try Patroni with Docker Compose", "docs/etcd-applications.md")[0]
     project.edit_settings(settings.content)
     try:
         project.make("compose-up")
