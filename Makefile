@@ -19,12 +19,13 @@ export PATH := $(TOOLS)/etcd/bin:$(PATH):$(TOOLS)/biome/bin:$(TOOLS)/helm/bin:$(
 
 # A target that depends on $(INSTALLED)-NAME gets dkv and the packages of requirements/NAME.txt.
 INSTALLED := $(VENV)/.installed
-GROUPS := test docs dev plots release build audit frameworks
+GROUPS := test docs dev plots release build audit frameworks queues
 
 .PHONY: help run test ci nightly nightly-parts sim mutants chaos check certs format clean
 .PHONY: compose-up compose-restore compose-rotate compose-down
 .PHONY: bindings docs docs-serve screenshots
-.PHONY: bench bench-check bench-scale bench-tail bench-backup bench-links bench-api-server bench-plots wheel
+.PHONY: bench bench-check bench-scale bench-tail bench-backup bench-links bench-api-server
+.PHONY: bench-queues bench-plots wheel
 .PHONY: check-docs check-javascript check-types check-workflows check-generated image packages pins audit
 .PHONY: regenerate regenerate-proto regenerate-manifest
 
@@ -142,6 +143,9 @@ bench-links: $(INSTALLED)-test  ## Run dkv and etcd on slow and distant links; n
 
 bench-api-server: $(INSTALLED)-test  ## Run a Kubernetes API server from KUBE_BIN=… on dkv and on etcd (BENCH="--pods …").
 	@$(BIN)/python -m benchmarks.api_server $(BENCH)
+
+bench-queues: $(INSTALLED)-test $(INSTALLED)-queues  ## Compare the work queue with other Python queues; needs PostgreSQL and Redis (8 minutes): BENCH="--rows …".
+	@$(BIN)/python -m benchmarks.queues $(if $(ROUNDS),--rounds $(ROUNDS)) $(BENCH)
 
 bench-plots: $(INSTALLED)-plots  ## Plot build/bench*.json into docs/plots/.
 	@$(BIN)/python -m benchmarks.plots $(FILES)

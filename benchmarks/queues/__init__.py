@@ -1,0 +1,5 @@
+"""`make bench-queues`: dkv's work queue beside the previous release and other Python queues.
+
+`__main__` starts the `systems`, and compares them in the `rows`. Each system has a `driver`
+process, which runs the `workloads` on one `library`: `dkv`, or one of the `peers`.
+"""
