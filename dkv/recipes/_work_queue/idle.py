@@ -15,11 +15,13 @@ from contextlib import suppress
 from dkv import _timers, lowlevel
 from dkv.client import Compacted, Event
 from dkv.recipes._work_queue.keys import QueueKeys
-from dkv.recipes._work_queue.taker import Batch, Taker
+from dkv.recipes._work_queue.taker import Batch, Taker, wake_time
 
 # After this long, a holder passes the lock on with its next job, even if it has more free slots.
 # That spreads a light load over the workers, without two more writes for every job.
 _TURN_S = 1.0
+# A host whose clock is ahead looks this often whether it may take delayed jobs again.
+_CLOCK_CHECK_INTERVAL_S = 60
 
 
 def time_left(deadline: float) -> float | None:
@@ -75,12 +77,19 @@ async def _wait_for_change(taker: Taker, batch: Batch, deadline: float) -> None:
     kv = taker.context.kv
     keys = taker.context.keys
     wake_at = batch.wake_at
+    is_ahead = taker.context.clock.skew_ms > 0 and not batch.is_paused
+    # This is not a time on the wall clock, whose correction would postpone it.
+    check_at = _timers.now() + _CLOCK_CHECK_INTERVAL_S
     prefix = keys.pause if batch.is_paused else keys.all
     async with kv.watch(prefix=prefix, revision=batch.revision + 1) as watch:
         while True:
             seconds = time_left(deadline)
             if wake_at < math.inf:
-                step = lowlevel.sleep_step(kv, wake_at)
+                step = (
+                    max(check_at - _timers.now(), 0)
+                    if is_ahead
+                    else lowlevel.sleep_step(kv, wake_at)
+                )
                 seconds = step if seconds is None else min(step, seconds)
             if seconds == 0:
                 return
@@ -90,7 +99,7 @@ async def _wait_for_change(taker: Taker, batch: Batch, deadline: float) -> None:
             for due_ms in _list_offers(keys, events):
                 if due_ms is None:
                     return
-                wake_at = min(wake_at, taker.wake_time(due_ms))
+                wake_at = min(wake_at, wake_time(due_ms))
 
 
 def _list_offers(keys: QueueKeys, events: list[Event]) -> list[int | None]:

@@ -22,8 +22,6 @@ from dkv.recipes._work_queue.feature_level import explain_level
 from dkv.recipes._work_queue.keys import encode_due, parse_due
 
 _AFTER_ALL_POSITIONS = b"\xff"
-# A host whose clock is ahead looks this often whether it may take delayed jobs again.
-_CLOCK_CHECK_INTERVAL_S = 60
 
 
 class _Cursor(NamedTuple):
@@ -76,12 +74,6 @@ class Taker:
         return self._pause is not None and self._pause.is_active(
             datetime.fromtimestamp(self._clock.now_ms() / 1_000, UTC)
         )
-
-    def wake_time(self, due_ms: int) -> float:
-        """Return the time on the wall clock at which to ask for a job with this due time."""
-        if self._clock.skew_ms > 0:
-            return lowlevel.wall_time(self._kv) + _CLOCK_CHECK_INTERVAL_S
-        return (due_ms + 1) / 1_000
 
     async def take(self, leases: LeaseSource, count: int) -> Batch:
         """Claim up to `count` jobs. There are none only if no job is available."""
@@ -171,7 +163,7 @@ class Taker:
             claims,
             revision,
             has_more=has_due or waiting.next is not None,
-            wake_at=math.inf if due_ms is None else self.wake_time(due_ms),
+            wake_at=math.inf if due_ms is None else wake_time(due_ms),
             cursor=_Cursor(_continue_at(waiting), _continue_at(delayed)),
         )
 
@@ -219,6 +211,11 @@ class Taker:
     def _note_pause(self, item: Item | None) -> None:
         self._pause = parse_pause(item) if item else None
         self._pause_revision = item.mod_revision if item else 0
+
+
+def wake_time(due_ms: int) -> float:
+    """Return the time on the wall clock at which to ask for a job with this due time."""
+    return (due_ms + 1) / 1_000
 
 
 def _find_granted_ttl(outcome: Outcome) -> float:
