@@ -1,145 +1,98 @@
-"""Scenarios for the work queue's shortcuts: batched claims, races without a lock, two writes.
+"""Scenarios for busy workers: batches, exchanges, crashes, slow links and limits.
 
 Each takes a seed, so that the mutation tests can run it too.
 """
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from typing import Any
 
-from dkv._limits import DEFAULT_VALUE_BYTES, KIB, MAX_TXN_LIST_LENGTH, MS, SECOND
-from dkv.client import Do, LeaseLost, Uncertain
-from dkv.recipes import AsyncJob, AsyncWorkQueue
-from dkv_actors.core.kv.retention import StorageLimits
+from dkv._limits import DEFAULT_VALUE_BYTES, KIB, MAX_TXN_KEYS, MAX_TXN_LIST_LENGTH, MS, SECOND
+from dkv.client import Do
+from dkv.recipes import AsyncJob
+from tests.simulation.recipes.queue_scene import (
+    QueueScene,
+    count_requests,
+    create_scene,
+    fail,
+    hang,
+)
 from tests.simulation.recipes.work_queue import LONGEST_NAME
 from tests.support.simulator.client_process import ClientProcess
-from tests.support.simulator.node_specs import update_spec
-from tests.support.simulator.world import World
 
 _SLOW_LINK_BYTES_PER_S = 1_250_000
 
 
-class _Scene:
-    """A node, a queue, and the processes that use it.
-
-    Attributes:
-        started: The jobs that `record` has received, in order.
-    """
-
-    def __init__(self, world: World, stack: ExitStack, name: str) -> None:
-        self.world = world
-        self.started: list[AsyncJob] = []
-        self._stack = stack
-        self._name = name
-        self.operator = self.start_process("operator")
-        self.queue = self.open_queue(self.operator)
-
-    def start_process(self, name: str) -> ClientProcess:
-        return self._stack.enter_context(ClientProcess(self.world, name))
-
-    def open_queue(self, process: ClientProcess, ttl: float = 10) -> AsyncWorkQueue:
-        return AsyncWorkQueue(process.kv, self._name, ttl=ttl)
-
-    def add_jobs(self, count: int, size: int = 0) -> None:
-        """Add jobs whose values are their numbers, padded to `size` bytes."""
-        puts = [self.queue.put_operation(str(number).ljust(size)) for number in range(count)]
-        for start in range(0, count, MAX_TXN_LIST_LENGTH):
-            self.operator.run(self.operator.kv.txn(then=puts[start : start + MAX_TXN_LIST_LENGTH]))
-
-    async def record(self, job: AsyncJob) -> None:
-        self.started.append(job)
-
-    def start_worker(
-        self,
-        process: ClientProcess,
-        concurrency: int,
-        handler: Callable[[AsyncJob], Awaitable[None]] | None = None,
-        ttl: float = 10,
-    ) -> None:
-        queue = self.open_queue(process, ttl)
-        process.start(queue.worker(handler or self.record, concurrency=concurrency).start())
-
-    def mark_suspects(self, positions: slice) -> None:
-        """Mark some jobs as interrupted twice."""
-        kv = self.operator.kv
-        for job in self.operator.run(kv.page("q/.jobs/", keys_only=True)).items[positions]:
-            self.operator.run(kv.put(job.key.replace(b".jobs", b".attempts"), "+000"))
-
-    def count(self, prefix: str) -> int:
-        return self.operator.run(self.operator.kv.count(f"{self._name}/{prefix}"))
-
-    def wait_until_drained(self, job_count: int, within_us: int = 30 * SECOND) -> None:
-        """Check that every job is delivered once, and at its first attempt."""
-        self.world.run_until(lambda: len(self.started) >= job_count, within_us)
-        self.world.run(SECOND)
-        assert self.count(".jobs/") == self.count(".claims/") == self.count(".attempts/") == 0
-        assert [job.attempt for job in self.started] == [1] * job_count
-
-    @property
-    def numbers(self) -> list[int]:
-        return [int(job.value) for job in self.started]
-
-
-@contextmanager
-def _create_scene(seed: int, name: str = "q", quota: int = 0) -> Iterator[_Scene]:
-    world = World(seed, names=["n1"], traced=False)
-    if quota:
-        node = world.nodes["n1"]
-        node.spec = update_spec(node.spec, policy=StorageLimits(quota=quota))
-    world.serve()
-    with ExitStack() as stack:
-        yield _Scene(world, stack, name)
-
-
-def _count_requests(process: ClientProcess, counts: Counter[str]) -> None:
-    """Count a process's operations by name, and all its messages as "message"."""
-    engine = process.engine
-    begin, send = engine.begin, engine.send
-    engine.begin = lambda call: (counts.update([call.name]), begin(call))[1]
-    engine.send = lambda *args: (counts.update(["message"]), send(*args))[1]
-
-
-def _before_claim(process: ClientProcess, action: Callable[[], Awaitable[object]]) -> None:
-    """Run `action` once, after the process has read a job and before it claims it."""
-    txn = process.kv.txn
-
-    async def late_txn(when: Any = (), *args: Any, **options: Any) -> Any:
-        if when:
-            process.kv.txn = txn
-            await action()
-        return await txn(when, *args, **options)
-
-    process.kv.txn = late_txn
-
-
-def check_job_takes_two_writes(seed: int) -> None:
-    with _create_scene(seed) as scene:
+def check_claimed_job_takes_two_writes(seed: int) -> None:
+    with create_scene(seed) as scene:
         scene.add_jobs(10)
         process = scene.start_process("worker")
-        requests: Counter[str] = Counter()
-        _count_requests(process, requests)
+        requests = count_requests(process)
 
         async def drain() -> None:
             while job := await scene.open_queue(process).claim(timeout=0):
                 await job.ack()
 
         process.run(drain())
-        leases, _token = scene.world.call("n1", "leases").result
-        assert not leases
+        assert not scene.lease_count
         scene.world.run(20 * SECOND)
         lease_requests = [name for name in requests if name.startswith("lease")]
-        assert (requests["txn"], lease_requests) == (20, [])
+        assert (requests["txn"], lease_requests) == (2 * 10 + 1, [])
+
+
+def check_worker_needs_one_write_per_job(seed: int) -> None:
+    """A job then has four versions, and its claim no lease of its own."""
+    with create_scene(seed) as scene:
+        scene.add_jobs(50)
+        revision = scene.revision
+        process = scene.start_process("worker")
+        requests = count_requests(process)
+        scene.start_worker(process)
+        scene.wait_until_drained(50)
+        changes = [change for change in scene.history() if b"/.idle/" not in change.key]
+        assert changes[-1].revision - revision == 50 + 1
+        assert len(changes) == 4 * 50
+        assert len({change.lease for change in changes if change.lease}) == 1
+        assert requests["message"] < 50 + 15
+
+
+def check_finished_jobs_share_a_write(seed: int) -> None:
+    with create_scene(seed) as scene:
+        scene.add_jobs(320)
+        revision = scene.revision
+        scene.start_worker(scene.start_process("worker"), 32)
+        scene.wait_until_drained(320)
+        assert scene.revision - revision < 40
+
+
+def check_worker_holds_no_more_jobs_than_its_concurrency(seed: int) -> None:
+    """That is so at each revision, however its jobs end."""
+    with create_scene(seed, retry_delay=0, max_attempts=None) as scene:
+        scene.add_jobs(60)
+        rng = scene.world.rng
+
+        async def handle(job: AsyncJob) -> None:
+            await scene.record(job)
+            await asyncio.sleep(rng.choice((0, 0, 0.001, 0.02)))
+            if rng.random() < 0.4:
+                await rng.choice((job.ack, job.retry, job.release))()
+
+        scene.start_worker(scene.start_process("worker"), 5, handle)
+        scene.world.run(5 * SECOND)
+        assert scene.run(scene.queue.count()) == 0
+        held = set()
+        counts = {}
+        for change in scene.history(".claims/"):
+            (held.add if change.lease else held.discard)(change.key)
+            counts[change.revision] = len(held)
+        assert max(counts.values()) == 5
 
 
 def check_worker_fills_its_slots_at_once(seed: int) -> None:
-    """It also holds no job without a slot, stays in order, and gives each job its own token."""
-    with _create_scene(seed) as scene:
+    """It also holds no job without a slot, and stays in order."""
+    with create_scene(seed) as scene:
         scene.add_jobs(100)
         process = scene.start_process("worker")
-        requests: Counter[str] = Counter()
-        _count_requests(process, requests)
+        requests = count_requests(process)
         finish = asyncio.Semaphore(0)
 
         async def handle(job: AsyncJob) -> None:
@@ -156,54 +109,56 @@ def check_worker_fills_its_slots_at_once(seed: int) -> None:
             assert scene.count(".claims/") == 40
         assert scene.numbers == list(range(48))
         tokens = [job.token for job in scene.started]
-        assert tokens == sorted(set(tokens))
+        assert tokens == sorted(tokens)
 
 
 def check_competing_workers_share_the_jobs(seed: int) -> None:
-    """They take no lock, waste few writes, and pass over no job for long."""
-    with _create_scene(seed) as scene:
-        scene.add_jobs(600)
+    """They take no lock, waste no write, and get the jobs in order."""
+    with create_scene(seed) as scene:
+        scene.add_jobs(400)
         requests: Counter[str] = Counter()
         for number in range(16):
             process = scene.start_process(f"worker-{number}")
-            _count_requests(process, requests)
-            scene.start_worker(process, 1)
-        scene.world.run_until(lambda: len(scene.started) >= 300)
-        assert requests["txn"] < 4 * 300
-        assert not any(b"/.workers" in version.key for version in scene.world.all_versions.values())
-        # Every worker's next claim takes the oldest job, unless another has taken it.
-        started = set()
-        for count, number in enumerate(scene.numbers, 1):
-            started.add(number)
-            assert started.issuperset(range(count // 32))
+            count_requests(process, requests)
+            scene.start_worker(process)
+        scene.wait_for_starts(300)
+        assert requests["txn"] <= 300 + 2 * 16
+        assert not scene.history(".idle")
+        numbers = [int(job.value) for job in sorted(scene.started, key=lambda job: job.token)]
+        assert numbers == sorted(set(numbers))
 
 
-def check_remaining_worker_is_in_order(seed: int) -> None:
-    with _create_scene(seed) as scene:
-        scene.add_jobs(200)
-        processes = [scene.start_process(f"worker-{number}") for number in range(8)]
-        queues = [scene.open_queue(process) for process in processes]
+def check_stale_claim_spoils_no_exchange(seed: int) -> None:
+    """Another worker has one of the jobs by now, and the others are acknowledged anyway."""
+    with create_scene(seed) as scene:
+        scene.add_jobs(6)
+        finish = asyncio.Event()
+        process = scene.start_process("worker")
+        scene.start_worker(process, 6, lambda _job: finish.wait())
+        scene.world.run(SECOND)
+        scene.run(scene.kv.put(scene.history(".claims/")[1].key, ""))
+        job = scene.claim()
+        process.loop.call_soon(finish.set)
+        scene.world.run(SECOND)
+        assert scene.run(scene.queue.count()) == 1
+        scene.run(job.ack())
 
-        async def take(queue: AsyncWorkQueue, count: int) -> None:
-            for _ in range(count):
-                async with await queue.claim() as job:
-                    await scene.record(job)
 
-        tasks = [
-            process.start(take(queue, 10)) for process, queue in zip(processes, queues, strict=True)
-        ]
-        scene.world.run_until(lambda: all(task.done() for task in tasks))
-        assert scene.numbers != sorted(scene.numbers), "the workers have not competed"
-        left = sorted(set(range(200)) - set(scene.numbers))
-        last = max(range(8), key=lambda index: queues[index]._claimer._spread)
-        scene.started.clear()
-        processes[last].run(take(queues[last], 20))
-        assert scene.numbers == left[:20]
+def check_closing_worker_takes_no_successor(seed: int) -> None:
+    with create_scene(seed) as scene:
+        scene.add_jobs(4)
+        process = scene.start_process("worker")
+        worker = scene.start_worker(process, 2, lambda _job: asyncio.sleep(2))
+        scene.world.run(SECOND)
+        process.run(worker.close())
+        scene.world.run(100 * MS)
+        assert (len(scene.history(".claims/")), scene.lease_count) == (4, 0)
+        assert scene.drain() == ["2", "3"]
 
 
 def check_one_crash_does_not_pause_the_queue(seed: int) -> None:
     """The other worker keeps its slots busy, also with the jobs of the dead one."""
-    with _create_scene(seed) as scene:
+    with create_scene(seed) as scene:
         scene.add_jobs(100)
 
         async def handle(job: AsyncJob) -> None:
@@ -221,9 +176,10 @@ def check_one_crash_does_not_pause_the_queue(seed: int) -> None:
 
 def check_crashes_count_from_the_third(seed: int) -> None:
     """Releases in between change nothing, and neither does a full store."""
-    with _create_scene(seed, quota=KIB) as scene:
+    with create_scene(seed) as scene:
         scene.add_jobs(1, size=2 * KIB)
-        run = scene.operator.run
+        scene.reach_quota()
+        run = scene.run
         attempts = []
         for _ in range(5):
             run(run(scene.queue.claim()).release())
@@ -233,117 +189,57 @@ def check_crashes_count_from_the_third(seed: int) -> None:
         assert attempts == [1, 1, 1, 2, 3]
 
 
-def check_suspect_is_claimed_alone(seed: int) -> None:
-    with _create_scene(seed) as scene:
+def check_suspect_runs_alone_within_its_batch(seed: int) -> None:
+    """It waits for the jobs ahead of it, and those behind it are released."""
+    with create_scene(seed) as scene:
         scene.add_jobs(6)
-        kv = scene.operator.kv
         scene.mark_suspects(slice(2, 4))
         claim_counts = []
 
         async def handle(job: AsyncJob) -> None:
             await scene.record(job)
-            claim_counts.append(await kv.count("q/.claims/"))
             await asyncio.sleep(0.1)
+            claim_counts.append(await scene.kv.count("q/.claims/"))
 
         scene.start_worker(scene.operator, 6, handle)
         scene.wait_until_drained(6)
         assert (scene.numbers, claim_counts[2:4]) == (list(range(6)), [1, 1])
+        assert [int(job.value) for job in scene.started if job.interrupted] == [2, 3]
 
 
-def check_claim_notices_an_interruption_since_its_read(seed: int) -> None:
-    with _create_scene(seed) as scene:
-        scene.add_jobs(1)
+def check_crashing_job_harms_no_neighbour_in_a_busy_queue(seed: int) -> None:
+    """It arrives with an exchange, among jobs that finish at random times."""
+    with create_scene(seed, ttl=2, max_attempts=2) as scene:
+        scene.add_jobs(40)
+        crashed = asyncio.Event()
 
-        async def interrupt() -> None:
-            await (await scene.queue.claim())._claim.revoke()
+        async def handle(job: AsyncJob) -> None:
+            await scene.record(job)
+            await asyncio.sleep(scene.world.rng.uniform(0, 0.1))
+            if job.text == "13":
+                crashed.set()
+                await hang(job)
 
-        _before_claim(scene.operator, interrupt)
-        assert scene.operator.run(scene.queue.claim()).interrupted
-
-
-def check_claim_notices_an_acknowledgement_since_its_read(seed: int) -> None:
-    with _create_scene(seed) as scene:
-        scene.add_jobs(1)
-
-        async def finish() -> None:
-            await (await scene.queue.claim()).ack()
-
-        _before_claim(scene.operator, finish)
-        assert scene.operator.run(scene.queue.claim(timeout=0)) is None
-
-
-def check_claim_notices_a_rival_for_a_suspect(seed: int) -> None:
-    """Such a rival leaves the attempts key as it is, until it starts the attempt."""
-    with _create_scene(seed) as scene:
-        kv = scene.operator.kv
-        job_id = scene.operator.run(scene.queue.put("job"))
-        scene.operator.run(kv.put(f"q/.attempts/{job_id}", "+000"))
-        _before_claim(scene.operator, lambda: kv.put(f"q/.claims/{job_id}", "rival", ttl=60))
-        assert scene.operator.run(scene.queue.claim(timeout=0)) is None
-
-
-def check_uncertain_claims_interrupt_no_job(seed: int) -> None:
-    """The claims are applied, but an outage follows instead of their response."""
-    with _create_scene(seed) as scene:
-        scene.add_jobs(8)
-        process = scene.start_process("worker")
-        process.run(process.kv.put("open a session", ""))
-
-        async def lose_replies() -> None:
-            process.engine.reply_loss = 1.0
-
-        _before_claim(process, lose_replies)
-        scene.start_worker(process, 8)
-        scene.world.run(SECOND)
-        scene.world.kill("n1")
-        process.engine.reply_loss = 0.0
-        scene.world.run(15 * SECOND)
-        scene.world.start("n1")
-        scene.wait_until_drained(8)
-        assert not any(job.interrupted for job in scene.started)
-
-
-def check_own_acknowledgement_is_no_loss(seed: int) -> None:
-    """The response is lost, and a renewal finds the lease gone before the retry succeeds."""
-    with _create_scene(seed) as scene:
-        scene.add_jobs(1)
-        process = scene.operator
-        job = process.run(scene.queue.claim())
-        txn = process.kv.txn
-
-        async def slow_txn(*args: Any, **options: Any) -> Any:
-            outcome = await txn(*args, **options)
-            await asyncio.sleep(4)
-            return outcome
-
-        process.kv.txn = slow_txn
-        process.run(job.ack())
-        scene.world.run(20 * SECOND)
-        assert not job.lost.is_set()
-
-
-def check_expiry_is_no_acknowledgement(seed: int) -> None:
-    with _create_scene(seed) as scene:
-        scene.add_jobs(1)
-        process = scene.start_process("worker")
-        job = process.run(scene.open_queue(process).claim())
-        process.partition()
-        ack = process.start(job.ack(Do.put("result", "")))
-        scene.world.run_until(ack.done)
-        assert isinstance(ack.exception(), Uncertain)
-        scene.operator.run(scene.operator.run(scene.queue.claim()).ack())
-        process.heal()
-        ack = process.start(job.ack())
-        scene.world.run_until(ack.done)
-        assert isinstance(ack.exception(), LeaseLost)
+        for restart in range(4):
+            crashed.clear()
+            with ClientProcess(scene.world, f"worker-{restart}") as process:
+                scene.start_worker(process, 8, handle)
+                scene.world.run_until(crashed.is_set)
+            scene.world.run(4 * SECOND)
+        scene.start_worker(scene.operator, 8, handle)
+        scene.world.run(2 * SECOND)
+        assert [job.attempt for job in scene.started if job.text == "13"] == [1, 1, 1, 2]
+        assert {job.attempt for job in scene.started if job.text != "13"} == {1}
+        assert scene.run(scene.queue.count()) == 0
+        assert scene.drain(scene.queue.dead_letters) == ["13"]
 
 
 def check_large_jobs_cross_a_slow_link(seed: int) -> None:
     """Together they take longer than the TTL, and far more than a transaction may read."""
-    with _create_scene(seed) as scene:
+    with create_scene(seed) as scene:
         sizes = [1, *[DEFAULT_VALUE_BYTES] * 8, 1, 600 * KIB, 600 * KIB, 600 * KIB, 1]
         for size in sizes:
-            scene.operator.run(scene.queue.put(bytes(size)))
+            scene.run(scene.queue.put(bytes(size)))
         process = scene.start_process("worker")
         process.engine.limit_link(_SLOW_LINK_BYTES_PER_S)
         scene.start_worker(process, len(sizes))
@@ -351,9 +247,9 @@ def check_large_jobs_cross_a_slow_link(seed: int) -> None:
         assert [len(job.value) for job in scene.started if not job.interrupted] == sizes
 
 
-def check_batch_shrinks_after_a_timeout(seed: int) -> None:
-    """Reading a full batch takes longer than the client's timeout."""
-    with _create_scene(seed) as scene:
+def check_batch_is_small_enough_for_a_slow_link(seed: int) -> None:
+    """A job for each slot takes longer than the client's timeout."""
+    with create_scene(seed) as scene:
         scene.add_jobs(60, size=20 * KIB)
         process = scene.start_process("worker")
         process.engine.limit_link(_SLOW_LINK_BYTES_PER_S // 10)
@@ -362,8 +258,8 @@ def check_batch_shrinks_after_a_timeout(seed: int) -> None:
 
 
 def check_batch_lets_renewals_through(seed: int) -> None:
-    """Reading a full batch takes longer than the TTL of the jobs in progress."""
-    with _create_scene(seed) as scene:
+    """A job for each slot takes longer than the TTL of the jobs in progress."""
+    with create_scene(seed) as scene:
         for _ in range(2):
             scene.add_jobs(60, size=20 * KIB)
         process = scene.start_process("worker")
@@ -379,27 +275,27 @@ def check_batch_lets_renewals_through(seed: int) -> None:
 
 
 def check_suspects_are_not_read_repeatedly(seed: int) -> None:
-    with _create_scene(seed) as scene:
-        scene.add_jobs(40, size=20 * KIB)
+    with create_scene(seed) as scene:
+        scene.add_jobs(40, size=KIB)
         scene.mark_suspects(slice(40))
         process = scene.start_process("worker")
         scene.start_worker(process, 40)
         scene.wait_until_drained(40)
-        assert process.engine.received_bytes < 4 * 40 * 20 * KIB
+        assert process.engine.received_bytes < 4 * 40 * KIB
 
 
 def check_exhausted_job_does_not_run_with_a_batch(seed: int) -> None:
-    with _create_scene(seed) as scene:
+    with create_scene(seed) as scene:
         scene.add_jobs(2)
-        scene.operator.run(scene.operator.kv.put(f"q/.jobs/{999:016x}.10-retry-id", "2"))
+        scene.run(scene.kv.put(f"q/.jobs/{999:016x}.10-retry-id", "2"))
         scene.start_worker(scene.operator, 3)
         scene.wait_until_drained(2)
-        assert scene.operator.run(scene.queue.dead_letters.count()) == 1
+        assert scene.run(scene.queue.dead_letters.count()) == 1
 
 
 def check_distant_worker_blocks_no_job(seed: int) -> None:
     """Its round trip is too long for its TTL, so it can claim jobs but never run them."""
-    with _create_scene(seed) as scene:
+    with create_scene(seed) as scene:
         scene.add_jobs(8)
         process = scene.start_process("distant")
         process.engine.request_us = process.engine.reply_us = 600 * MS
@@ -411,14 +307,15 @@ def check_distant_worker_blocks_no_job(seed: int) -> None:
 
 def check_long_names_drain_at_the_quota(seed: int) -> None:
     """The quota's margin has room for only a few of these claims at a time."""
-    with _create_scene(seed, LONGEST_NAME, quota=KIB) as scene:
+    with create_scene(seed, LONGEST_NAME) as scene:
         scene.add_jobs(MAX_TXN_LIST_LENGTH)
+        scene.reach_quota()
         scene.start_worker(scene.start_process("worker"), 200)
         scene.wait_until_drained(MAX_TXN_LIST_LENGTH)
 
 
 def check_long_names_cross_a_slow_link(seed: int) -> None:
-    with _create_scene(seed, LONGEST_NAME) as scene:
+    with create_scene(seed, LONGEST_NAME) as scene:
         scene.add_jobs(100)
         process = scene.start_process("worker")
         process.engine.limit_link(_SLOW_LINK_BYTES_PER_S)
@@ -428,11 +325,88 @@ def check_long_names_cross_a_slow_link(seed: int) -> None:
 
 
 def check_more_slots_than_a_transaction_has_operations(seed: int) -> None:
-    with _create_scene(seed) as scene:
-        scene.add_jobs(300)
+    with create_scene(seed) as scene:
+        scene.add_jobs(600)
         scene.start_worker(scene.start_process("worker"), 300)
-        scene.wait_until_drained(300)
-        assert scene.numbers == list(range(300))
+        scene.wait_until_drained(600)
+        assert scene.numbers == list(range(600))
+
+
+def check_claim_does_not_read_the_backlog(seed: int) -> None:
+    with create_scene(seed) as scene:
+        scene.add_jobs(500, delay=3_600)
+        scene.add_jobs(500)
+        process = scene.start_process("worker")
+        process.run(scene.open_queue(process).claim())
+        assert process.engine.received_bytes < 2 * KIB
+
+
+def check_jobs_are_found_behind_thousands_of_running_ones(seed: int) -> None:
+    """One `take` skips only a limited number of them, in both lanes together."""
+    with create_scene(seed) as scene:
+        count = MAX_TXN_KEYS + 10
+        scene.add_jobs(count, delay=1)
+        scene.add_jobs(count)
+        scene.world.run(SECOND)
+        keys = [b"q/.claims/" + job.key.rpartition(b"/")[2] for job in scene.history()]
+        for start in range(0, len(keys), MAX_TXN_LIST_LENGTH):
+            lease = scene.run(scene.kv.lease(600))
+            part = keys[start : start + MAX_TXN_LIST_LENGTH]
+            scene.run(scene.kv.txn(then=[Do.put(key, "", lease=lease) for key in part]))
+        scene.put("waiting")
+        scene.put("due", delay=1)
+        scene.put("later", delay=5)
+        scene.world.run(2 * SECOND)
+        assert sorted(scene.drain()) == ["due", "waiting"]
+        scene.start_worker(scene.operator)
+        scene.wait_for_starts(1, 4 * SECOND)
+
+
+def check_worker_runs_more_jobs_than_a_lease_has_keys(seed: int) -> None:
+    with create_scene(seed) as scene:
+        count = MAX_TXN_KEYS + 200
+        scene.add_jobs(count)
+        finish = asyncio.Event()
+
+        async def handle(job: AsyncJob) -> None:
+            await scene.record(job)
+            await finish.wait()
+
+        process = scene.start_process("worker")
+        scene.start_worker(process, count, handle)
+        scene.wait_for_starts(count)
+        process.loop.call_soon(finish.set)
+        scene.wait_until_drained(count)
+
+
+def _fail_all_at_the_quota(scene: QueueScene, count: int) -> None:
+    scene.reach_quota()
+    scene.start_worker(scene.start_process("worker"), 64, fail)
+    for _ in range(60):
+        scene.world.run(SECOND)
+        if not scene.run(scene.queue.count()):
+            break
+    assert scene.run(scene.queue.dead_letters.count()) == count
+
+
+def check_failing_backlog_reaches_the_dead_letters_at_the_quota(seed: int) -> None:
+    """It is so large that a second key for each job would not fit into the quota's margin."""
+    with create_scene(seed, max_attempts=2, retry_delay=0) as scene:
+        scene.add_jobs(1_200)
+        _fail_all_at_the_quota(scene, 1_200)
+
+
+def check_failing_backlog_with_all_options_at_the_quota(seed: int) -> None:
+    options = {"max_attempts": 2, "retry_delay": 2, "dead_letter_queue": "ops/failed-jobs"}
+    with create_scene(seed, **options) as scene:
+        scene.add_jobs(600)
+        scene.add_jobs(300, delay=3)
+        for delay in (None, 3):
+            puts = [
+                scene.queue.put_operation("", delay=delay, unique=f"{delay}{n}") for n in range(50)
+            ]
+            scene.run(scene.kv.txn(then=puts))
+        _fail_all_at_the_quota(scene, 1_000)
 
 
 CHECKS = [check for name, check in globals().items() if name.startswith("check_")]

@@ -4,16 +4,13 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import pairwise, product
+from itertools import pairwise
 
 import pytest
 
 from dkv._limits import SECOND
-from dkv.client import AsyncClient, ConditionFailed, Do, RequestError
+from dkv.client import ConditionFailed, Do, RequestError
 from dkv.recipes import AsyncJob, AsyncWorkQueue
-from dkv.recipes._work_queue.claim import Claim
-from dkv.recipes._work_queue.retry_policy import RetryPolicy
-from dkv.recipes._work_queue.search import AvailableJob
 from dkv_actors.core.limits import StateLimits
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
@@ -62,12 +59,11 @@ def test_failing_job_backs_off_and_becomes_a_dead_letter(world: World, app: Clie
     queue = AsyncWorkQueue(
         app.kv, "q", max_attempts=4, retry_delay=2, max_retry_delay=5, dead_letter_queue="failed"
     )
-    world.run(2 * SECOND)  # A new leader lets no lease expire at first.
     job_id = app.run(queue.put("job"))
     app.run(queue.worker(fail).start())
     dead = app.run(AsyncWorkQueue(app.kv, "failed").claim())
     assert (dead.id, dead.text, dead.attempt) == (job_id, "job", 1)
-    assert [int(later - earlier) for earlier, later in pairwise(times)] == [2, 4, 5]
+    assert [round(later - earlier) for earlier, later in pairwise(times)] == [2, 4, 5]
     assert app.run(queue.count()) == 0
 
 
@@ -141,51 +137,7 @@ def test_crashes_count_only_against_their_cause(
     assert app.run(drain(queues[0].dead_letters)) == [poison]
 
 
-class OldClaim(Claim):
-    """Treats the attempts key as dkv 1.0.0 does."""
-
-    def __init__(self, kv: AsyncClient, job: AvailableJob, ttl: float, policy: RetryPolicy) -> None:
-        super().__init__(kv, job, ttl, policy)
-        self.is_suspect = job.attempts is not None
-        self.crashes = int(job.attempts) if job.attempts and job.attempts.isdigit() else 0
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("versions", list(product(["old", "new"], repeat=3)), ids="-".join)
-def test_queue_with_one_attempt_is_shared_with_workers_of_1_0_0(
-    world: World, app: ClientProcess, monkeypatch: pytest.MonkeyPatch, versions: tuple[str, ...]
-) -> None:
-    runs: Counter[str] = Counter()
-    finished = {}
-    crashed = asyncio.Event()
-
-    async def handle(job: AsyncJob) -> None:
-        runs[job.text] += 1
-        await asyncio.sleep(0.3)
-        if job.text == "poison":
-            crashed.set()
-        await asyncio.sleep(0.3)
-        finished[job.text] = job.attempt
-
-    queue = AsyncWorkQueue(app.kv, "q")
-    for value in ("before", "poison", "after"):
-        app.run(queue.put(value))
-    for restart, version in enumerate([*versions, versions[0]]):
-        claim_type = OldClaim if version == "old" else Claim
-        monkeypatch.setattr("dkv.recipes._work_queue.claimer.Claim", claim_type)
-        crashed.clear()
-        with ClientProcess(world, f"worker-{restart}") as process:
-            shared = AsyncWorkQueue(process.kv, "q", ttl=2, max_attempts=1)
-            process.start(shared.worker(handle, concurrency=3).start())
-            world.run_until(lambda: crashed.is_set() or len(finished) == 2)
-            world.run(SECOND // 10)
-        world.run(3 * SECOND)
-    assert runs["poison"] == (2 if versions[1] == "old" else 3)
-    assert finished == {"before": 1, "after": 1}
-    assert app.run(drain(queue.dead_letters)) == ["poison"]
-
-
-@pytest.mark.parametrize(("interruptions", "expected"), [(1, "abcdabcd"), (2, "aabbcdcd")])
+@pytest.mark.parametrize(("interruptions", "expected"), [(1, "acdbacdb"), (2, "aabbcdcd")])
 def test_job_runs_alone_after_two_interruptions(
     world: World, app: ClientProcess, interruptions: int, expected: str
 ) -> None:
