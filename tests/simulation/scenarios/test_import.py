@@ -1,4 +1,4 @@
-"""An import's batches treat every key as if it had been imported by itself."""
+"""An import's batches treat every key as if it had been imported by itself, and add a job once."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from dkv._errors import Code
+from dkv._host.files import FileError
 from dkv._limits import (
     DEFAULT_VALUE_BYTES,
     KIB,
@@ -17,16 +18,20 @@ from dkv._limits import (
     SECOND,
     RequestLimits,
 )
+from dkv._release import CURRENT_RELEASE, Release
 from dkv.client import AsyncClient, Do
+from dkv.recipes._work_queue.keys import QueueKeys
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_services.admin.import_export.importer import Importer
 from dkv_services.admin.import_export.source_items import KeyValue, SkippedItem
+from tests.simulation.scenarios.recreated_cluster import create_world, restart_all
 from tests.support.client.memory_cluster import with_memory_cluster
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.progress.cluster import MBIT, Cluster, Conditions
 from tests.support.simulator.world import World
 
 MAX_UNCERTAIN_KEYS = 512  # As documented.
+QUEUE = QueueKeys("app/q")
 
 
 class Progress:
@@ -249,3 +254,81 @@ def test_import_can_be_interrupted_while_it_only_skips(world: World, app: Client
     world.run_until(task.done)
     assert task.cancelled()
     assert importer.skipped_count < 10
+
+
+# Work queues
+def make_jobs(count: int) -> list[KeyValue]:
+    key = QUEUE.jobs + b"%016x-000-0123456789ab"
+    return [KeyValue(key % number, b"%d" % number) for number in range(count)]
+
+
+async def finish_all(kv: AsyncClient) -> list[int]:
+    numbers = [int(item.value) async for item in kv.list(QUEUE.jobs)]
+    await kv.delete_prefix(QUEUE.jobs)
+    return numbers
+
+
+@pytest.mark.parametrize("later_count", [400, 450])
+def test_killed_import_resumes_even_from_a_later_export(
+    app: ClientProcess, later_count: int
+) -> None:
+    async def import_a_part() -> None:
+        importer = Importer(Progress())
+        task = asyncio.create_task(importer.put_all(app.kv, as_source(make_jobs(400))))
+        while importer.jobs.added < 200:
+            await asyncio.sleep(0.001)
+        task.cancel()
+        await asyncio.wait([task])
+        assert importer.uncertain_keys
+        await asyncio.sleep(1)
+
+    app.run(import_a_part())
+    finished = app.run(finish_all(app.kv))
+    assert 200 < len(finished) < 400
+    importer = app.run(run_import(app.kv, make_jobs(later_count)))
+    assert importer.jobs.known == len(finished)
+    assert finished + app.run(finish_all(app.kv)) == list(range(later_count))
+
+
+@pytest.mark.parametrize("other_count", [300, 350])
+def test_two_imports_at_once_add_each_job_once(app: ClientProcess, other_count: int) -> None:
+    async def import_twice() -> list[Importer]:
+        counts = (300, other_count)
+        return await asyncio.gather(*(run_import(app.kv, make_jobs(count)) for count in counts))
+
+    importers = app.run(import_twice())
+    assert [each.jobs.added + each.jobs.known for each in importers] == [300, other_count]
+    assert app.run(finish_all(app.kv)) == list(range(other_count))
+
+
+def test_source_that_breaks_off_adds_no_jobs(app: ClientProcess) -> None:
+    async def break_off() -> AsyncIterator[list[KeyValue]]:
+        yield make_jobs(3)
+        raise FileError("truncated")
+
+    progress = Progress()
+    app.run(Importer(progress).put_all(app.kv, break_off()))
+    assert "left out all jobs" in progress.notes[0]
+    assert app.run(app.kv.count("app/")) == 0
+
+
+def test_level_6_gets_plain_jobs_and_the_others_after_the_upgrade() -> None:
+    world = create_world(1, *[Release(6, "1.4.0")] * 3)
+    world.serve()
+    others = [
+        KeyValue(QUEUE.delayed + b"19999999999-0000000000000001-001-0123456789ab", b""),
+        KeyValue(QUEUE.queued + b"0000000000000001-003-u" + b"a" * 16, b""),
+    ]
+    items = make_jobs(300) + others
+    with ClientProcess(world, "app") as app:
+        progress = Progress()
+        importer = Importer(progress)
+        app.run(importer.put_all(app.kv, as_source(items)))
+        assert (importer.jobs.added, importer.skipped_count) == (300, 2)
+        assert "needs feature level 7" in progress.notes[0]
+        assert app.run(finish_all(app.kv)) == list(range(300))
+        assert app.run(app.kv.count("app/")) == 1
+        restart_all(world, CURRENT_RELEASE)
+        importer = app.run(run_import(app.kv, items))
+        assert (importer.jobs.added, importer.jobs.known, importer.skipped_count) == (2, 300, 0)
+        assert app.run(finish_all(app.kv)) == []

@@ -14,6 +14,7 @@ from dkv_cli.parameter_types import BYTES, FILE_OR_DIRECTORY
 from dkv_cli.progress import ProgressBar
 from dkv_services.admin.import_export.importer import Importer
 from dkv_services.admin.import_export.json_entries import Base64Fields
+from dkv_services.admin.import_export.queue_importer import DoubtfulJobs
 from dkv_services.admin.import_export.source import ImportSource
 from dkv_services.admin.import_export.source_items import KeyMapping
 from dkv_services.formatting.text import format_count, join_sentences
@@ -57,6 +58,12 @@ _MAX_LISTED_KEYS = 3  # An error message lists at most this many keys.
     "says so.",
 )
 @click.option(
+    "--doubtful-jobs",
+    type=click.Choice([choice.value for choice in DoubtfulJobs]),
+    help="What to do with a work queue's jobs that the import of another export may have added. "
+    "Needed only if the import cannot tell, and says so.",
+)
+@click.option(
     "--dry-run",
     is_flag=True,
     help="Validate the input and report what would be skipped, without writing any keys.",
@@ -72,6 +79,7 @@ def import_keys(
     if_absent: bool,
     hidden: bool,
     base64: str | None,
+    doubtful_jobs: str | None,
     dry_run: bool,
 ) -> None:
     """Import keys from the directory or JSON file PATH, or from standard input if PATH is -.
@@ -87,6 +95,9 @@ def import_keys(
     Existing keys are overwritten unless --if-absent is set. To write only the differences, delete
     the keys that PATH lacks, and do so in one revision, use `dkvctl apply`.
 
+    The jobs of a work queue are appended to it, in order, once the whole input has been read. A
+    job that was imported before is not added again, even if it has finished.
+
     Oversized or unreadable items, and existing keys attached to a lease, are reported and skipped.
     So are symlinks that point outside the directory, form a loop, or without --hidden point to a
     hidden path. A file is checked before anything is written, but the lines of a pipe are written
@@ -101,7 +112,8 @@ def import_keys(
         base64_fields=Base64Fields(base64) if base64 else None,
     )
     with ProgressBar() as bar:
-        importer = Importer(bar, dry_run=dry_run, if_absent=if_absent)
+        choice = DoubtfulJobs(doubtful_jobs) if doubtful_jobs else None
+        importer = Importer(bar, dry_run=dry_run, if_absent=if_absent, doubtful_jobs=choice)
         try:
             asyncio.run(importer.run(global_options.client_options(), source))
         except KeyboardInterrupt:
@@ -122,10 +134,19 @@ def _choose_mapping(
     return KeyMapping(prefix or b"", b"" if nest else replaced)
 
 
+def _describe_written(importer: Importer) -> str:
+    keys = format_count(importer.written_count, "key")
+    jobs = importer.jobs
+    if not (jobs.added or jobs.known or jobs.doubtful):
+        return keys
+    added = format_count(jobs.added, "job")
+    return f"{keys} and {added}" if importer.put_count else added
+
+
 def _describe_interrupt(importer: Importer, dry_run: bool) -> str:
     if dry_run:
         return "interrupted; no keys were imported"
-    message = f"interrupted after importing {format_count(importer.written_count, 'key')}"
+    message = f"interrupted after importing {_describe_written(importer)}"
     if importer.uncertain_keys:
         message += f", and {len(importer.uncertain_keys):,} more may have been written"
     return f"{message}; run the import again to finish it"
@@ -135,10 +156,16 @@ def _print_summary(output_format: str, importer: Importer, dry_run: bool) -> Non
     if importer.leased_count:
         leased_keys = format_count(importer.leased_count, "key")
         print_note(f"left out {leased_keys} attached to a lease; a copy would never expire")
-    record = {"put": importer.put_count, "skipped": importer.skipped_count}
-    message = (
-        f"{'would import' if dry_run else 'imported'} {format_count(importer.written_count, 'key')}"
-    )
+    jobs = importer.jobs
+    if jobs.known:
+        print_note(
+            f"left out {format_count(jobs.known, 'job')} that the queue has, or has had from an "
+            "earlier import"
+        )
+    if jobs.doubtful:
+        print_note(f"left out {format_count(jobs.doubtful, 'job')} because of --doubtful-jobs skip")
+    record = {"put": importer.put_count, "skipped": importer.skipped_count, "jobs": jobs.added}
+    message = f"{'would import' if dry_run else 'imported'} {_describe_written(importer)}"
     if importer.unchanged_count:
         message += f" ({importer.unchanged_count:,} already had the same value)"
     if importer.skipped_count:
@@ -147,6 +174,7 @@ def _print_summary(output_format: str, importer: Importer, dry_run: bool) -> Non
 
 
 def _raise_if_incomplete(importer: Importer, dry_run: bool) -> None:
+    has_imported = importer.put_count or importer.jobs.added
     if keys := importer.uncertain_keys:
         examples = ", ".join(map(quote_key, keys[:_MAX_LISTED_KEYS]))
         if len(keys) > _MAX_LISTED_KEYS:
@@ -157,7 +185,7 @@ def _raise_if_incomplete(importer: Importer, dry_run: bool) -> None:
         )
         raise CommandError(join_sentences(str(importer.error), message), Exit.OUTCOME_UNKNOWN)
     if importer.error:
-        exit_code = Exit.FAILED if importer.put_count else exit_code_for(importer.error)
+        exit_code = Exit.FAILED if has_imported else exit_code_for(importer.error)
         raise CommandError(
             join_sentences(
                 str(importer.error), "The remaining keys were not imported; run the import again"
@@ -165,11 +193,9 @@ def _raise_if_incomplete(importer: Importer, dry_run: bool) -> None:
             exit_code,
         )
     if message := importer.source_problem:
-        if dry_run or not importer.put_count:
+        if dry_run or not has_imported:
             raise CommandError(join_sentences(message, "No keys were imported"), Exit.USAGE)
-        outcome = (
-            f"Imported {format_count(importer.written_count, 'key')} before detecting this problem"
-        )
+        outcome = f"Imported {_describe_written(importer)} before detecting this problem"
         raise CommandError(join_sentences(message, outcome), Exit.FAILED)
     if importer.conflict_count and importer.conflict_count == importer.skipped_count:
         raise CommandError(

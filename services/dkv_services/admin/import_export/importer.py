@@ -5,6 +5,8 @@ An import is not atomic, but it is safe to repeat.
 
 Keys are written in batches. Each is one transaction, with the condition that all its keys may be
 written. Only if that fails does a read-only transaction find out which of them may not.
+
+The jobs of work queues are set aside, and appended to their queues last (see `queue_importer`).
 """
 
 import asyncio
@@ -17,9 +19,17 @@ from dkv._host.files import FileError
 from dkv._limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH, MIB
 from dkv.client import AsyncClient, Do, If, Invalid, RequestError, Uncertain
 from dkv_services.admin.import_export.progress import ProgressReporter
+from dkv_services.admin.import_export.queue_importer import (
+    DoubtfulJobs,
+    JobCounts,
+    QueueImporter,
+    QueueImportOptions,
+)
+from dkv_services.admin.import_export.queue_source import QueueCollector, SourceQueue
 from dkv_services.admin.import_export.read_ahead import ReadAhead
 from dkv_services.admin.import_export.source import ImportSource
 from dkv_services.admin.import_export.source_items import (
+    KeyMapping,
     KeyValue,
     LeasedKey,
     SizeLimits,
@@ -36,6 +46,8 @@ _MAX_BYTES_IN_FLIGHT = 1 * MIB
 # Every input counts this much more than its size, so the limits on bytes also bound the number of
 # keys: a batch has no more than any member allows in a transaction.
 _OVERHEAD_BYTES = _MAX_BATCH_BYTES // MAX_TXN_LIST_LENGTH
+# The batches of one queue follow each other, so only different queues can fill that window.
+_MAX_CONCURRENT_QUEUES = _MAX_BYTES_IN_FLIGHT // _MAX_BATCH_BYTES
 _LEASED_REASON = (
     "key already exists and is attached to a lease; to overwrite it, delete the key first"
 )
@@ -51,9 +63,11 @@ class Importer:
         progress: Receives progress updates, and notes about the inputs that are not imported.
         dry_run: Count and check the keys without writing them.
         if_absent: Keep the values of existing keys.
+        doubtful_jobs: What to do with jobs that the import of another export may have added.
 
     Attributes:
-        put_count: The number of keys that were imported, or would be in a dry run.
+        jobs: What has become of the jobs of work queues.
+        put_count: The number of other keys that were imported, or would be in a dry run.
         unchanged_count: How many of those `if_absent` found to have the same value already.
         skipped_count: The number of inputs that were skipped.
         conflict_count: How many of those `if_absent` skipped because the value differs.
@@ -64,8 +78,14 @@ class Importer:
     """
 
     def __init__(
-        self, progress: ProgressReporter, *, dry_run: bool = False, if_absent: bool = False
+        self,
+        progress: ProgressReporter,
+        *,
+        dry_run: bool = False,
+        if_absent: bool = False,
+        doubtful_jobs: DoubtfulJobs | None = None,
     ) -> None:
+        self.jobs = JobCounts()
         self.put_count = 0
         self.unchanged_count = 0
         self.skipped_count = 0
@@ -77,6 +97,9 @@ class Importer:
         self._progress = progress
         self._dry_run = dry_run
         self._if_absent = if_absent
+        self._doubtful_jobs = doubtful_jobs
+        self._collector: QueueCollector
+        self._set_aside_count = 0
         self._source: ImportSource | None = None
         self._skipped_by_group: Counter[str] = Counter()
         self._keys_in_flight: set[bytes] = set()
@@ -121,6 +144,7 @@ class Importer:
         Raises:
             DkvError: `chunks` has raised it. A `FileError` is recorded in `source_problem` instead.
         """
+        self._collector = QueueCollector()
         try:
             async with asyncio.TaskGroup() as tasks:
                 # This is a task, so that an error can cancel it while it waits for input.
@@ -128,6 +152,8 @@ class Importer:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
         finally:
+            self._collector.close()
+            self.uncertain_keys += self.jobs.uncertain
             for group, count in self._skipped_by_group.items():
                 if count > _MAX_LISTED_PER_GROUP:
                     self._progress.note(f"skipped {count - _MAX_LISTED_PER_GROUP:,} more: {group}")
@@ -143,9 +169,13 @@ class Importer:
             async for chunk in chunks:
                 for batch in _split_into_batches(await self._take_keys(chunk)):
                     await self._start_batch(client, batch, tasks)
+            if self._collector:
+                await self._import_queues(client, tasks)
         except FileError as error:
             # The batches in flight must finish, so that the summary says what has been written.
             self.source_problem = str(error)
+            if self._collector:
+                self._progress.note("left out all jobs, because a queue needs the whole input")
 
     async def _start_batch(
         self, client: AsyncClient, batch: list[KeyValue], tasks: asyncio.TaskGroup
@@ -164,7 +194,10 @@ class Importer:
         items = []
         for item in chunk:
             if isinstance(item, KeyValue):
-                items.append(item)
+                if self._collector.take(item):
+                    self._set_aside_count += 1
+                else:
+                    items.append(item)
             elif isinstance(item, SkippedItem):
                 self._skip(item.name, item.reason, item.group)
                 # Printing is slower than reading, so a run of skipped inputs never waits for the
@@ -174,6 +207,8 @@ class Importer:
                 self.leased_count += 1
             else:
                 self._progress.note(item.text)
+        if self._collector:
+            self._show_progress()
         return items
 
     def _has_room_for(self, keys: set[bytes], size: int) -> bool:
@@ -187,10 +222,59 @@ class Importer:
         self._keys_in_flight -= keys
         self._bytes_in_flight -= size
         self._batch_finished.set()
+        self._show_progress()
+
+    def _show_progress(self) -> None:
         action = "checking" if self._dry_run else "importing"
         label = f"{action}: {format_count(self.put_count, 'key')}"
-        done = self.put_count + self.skipped_count + self.leased_count
+        done = self.put_count + self.skipped_count + self.leased_count + self._set_aside_count
         self._progress.show(label, done, self._source.total if self._source else None)
+
+    # -- work queues -----------------------------------------------------------------------------
+    async def _import_queues(self, client: AsyncClient, tasks: asyncio.TaskGroup) -> None:
+        found = self._collector.finish(self._source.mapping if self._source else KeyMapping())
+        self._set_aside_count -= len(found.dead_letter_names)
+        for batch in _split_into_batches(found.dead_letter_names):
+            await self._start_batch(client, batch, tasks)
+        # The keys that a job refers to must be there before it runs.
+        while self._keys_in_flight:
+            self._batch_finished.clear()
+            await self._batch_finished.wait()
+        total = sum(map(len, found.queues))
+        skipped_before = self.skipped_count
+
+        def show_progress() -> None:
+            jobs = self.jobs
+            action = "checking" if self._dry_run else "importing"
+            done = jobs.added + jobs.known + jobs.doubtful + self.skipped_count - skipped_before
+            self._progress.show(f"{action}: {format_count(jobs.added, 'job')}", done, total)
+
+        options = QueueImportOptions(
+            self._dry_run,
+            self._doubtful_jobs,
+            found.origins,
+            self.jobs,
+            on_skip=lambda item, count: self._skip(item.name, item.reason, item.group, count),
+            on_note=self._progress.note,
+            on_batch=show_progress,
+        )
+        queues = iter(found.queues)
+        for _ in range(_MAX_CONCURRENT_QUEUES):
+            tasks.create_task(self._append_jobs(client, queues, options))
+
+    async def _append_jobs(
+        self, client: AsyncClient, queues: Iterator[SourceQueue], options: QueueImportOptions
+    ) -> None:
+        """Import queues from an iterator that several tasks share."""
+        try:
+            for queue in queues:
+                if self.error:
+                    return
+                await QueueImporter(client, queue, options).run()
+        except RequestError as error:
+            self.error = self.error or error
+        except FileError as error:
+            self.source_problem = str(error)
 
     # -- writing ---------------------------------------------------------------------------------
     async def _import(self, client: AsyncClient, batch: list[KeyValue]) -> None:
@@ -268,8 +352,8 @@ class Importer:
             self.error = self.error or error
             self._dispatcher.cancel()
 
-    def _skip(self, name: str, reason: str, group: str = "") -> None:
-        self.skipped_count += 1
+    def _skip(self, name: str, reason: str, group: str = "", count: int = 1) -> None:
+        self.skipped_count += count
         if group:
             self._skipped_by_group[group] += 1
         if self._skipped_by_group[group] <= _MAX_LISTED_PER_GROUP:

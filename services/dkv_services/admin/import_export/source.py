@@ -42,6 +42,7 @@ class ImportSource:
         base64_fields: Which strings of a JSON file are Base64, if the file is not to decide that.
 
     Attributes:
+        mapping: The argument.
         total: The number of items other than remarks, from the first item on. None for a pipe.
     """
 
@@ -55,7 +56,7 @@ class ImportSource:
     ) -> None:
         self.total: int | None = None
         self._path = path
-        self._mapping = mapping
+        self.mapping = mapping
         self._include_hidden = include_hidden
         self._base64_fields = base64_fields
 
@@ -90,7 +91,7 @@ class ImportSource:
         if not self.total:
             raise SourceError(_ONLY_HIDDEN_REASON if hidden.count else _NO_FILES_REASON)
         walk = DirectoryWalk(self._path, include_hidden=self._include_hidden)
-        reader = FileReader(walk, self._mapping, limits)
+        reader = FileReader(walk, self.mapping, limits)
         for listing in walk:
             for item in (
                 reader.read(listing) if isinstance(listing, DirectoryListing) else [listing]
@@ -100,7 +101,7 @@ class ImportSource:
     def _read_file(self, limits: SizeLimits) -> Iterator[SourceItem]:
         name = input_name(self._path)
         with open_input(self._path) as file:
-            read = partial(read_json, file, name, self._mapping, limits, self._base64_fields)
+            read = partial(read_json, file, name, self.mapping, limits, self._base64_fields)
             if file.seekable():
                 # Check the whole file first, so that a truncated export writes nothing.
                 start = file.tell()

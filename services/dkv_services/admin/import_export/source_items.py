@@ -106,6 +106,10 @@ class KeyMapping(NamedTuple):
             return self.prefix + key
         return self.prefix + key[len(self.replaced) :] if key.startswith(self.replaced) else None
 
+    def undo(self, new_key: bytes) -> bytes:
+        """Return the source's key for a result of `apply`."""
+        return (self.replaced or b"") + new_key[len(self.prefix) :]
+
     def place(
         self, name: str, key: bytes, value: bytes, limits: SizeLimits
     ) -> KeyValue | SkippedItem:

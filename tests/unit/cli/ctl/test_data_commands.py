@@ -76,7 +76,7 @@ def test_import_leaves_out_hidden_entries_with_one_note(ctl: Ctl, tmp_path: Path
     )
     for option, keys in (("--dry-run", {}), ("", {b"db/port": b"v"})):
         result = ctl.run(f"-o json import {tmp_path} {option}")
-        assert json.loads(result.stdout) == {"put": 1, "skipped": 0}
+        assert json.loads(result.stdout) == {"put": 1, "skipped": 0, "jobs": 0}
         assert result.stderr == note
         assert ctl.keys() == keys
     assert not ctl.run(f"import {tmp_path} --hidden").stderr
