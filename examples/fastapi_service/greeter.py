@@ -19,10 +19,11 @@ class Settings(BaseModel, extra="forbid"):
     greeting: str = Field(default="Hello", min_length=1)
 
 
-class Person(BaseModel):
-    """Someone to greet."""
+class Order(BaseModel):
+    """Whom to greet, and after how many seconds."""
 
     name: str = Field(max_length=100)
+    delay: float = Field(default=0, ge=0, le=86_400)
 
 
 class Report(BaseModel):
@@ -72,8 +73,15 @@ def create_app(client: AsyncClient | None = None) -> FastAPI:
         return settings()
 
     @app.post("/greetings", status_code=202)
-    async def request_greeting(person: Person) -> dict[str, str]:
-        return {"id": await queue.put(person.name)}
+    async def request_greeting(order: Order) -> dict[str, str]:
+        # Until the job has ended, a repeated request for this person only returns its id.
+        job_id = await queue.put(order.name, delay=order.delay, unique=f"greet/{order.name}")
+        return {"id": job_id}
+
+    @app.delete("/greetings/{job_id}", status_code=204)
+    async def cancel_greeting(job_id: str) -> None:
+        if not await queue.cancel(job_id):
+            raise HTTPException(409, "this greeting is unknown, in progress, or done")
 
     @app.get("/greetings/{job_id}")
     async def get_greeting(job_id: str) -> str:

@@ -8,6 +8,7 @@ from fastapi.testclient import TestClient
 from greeter import create_app
 
 from dkv import AsyncClient, Client, Denied
+from dkv.recipes import WorkQueue
 from dkv.testing import MemoryCluster
 
 
@@ -37,6 +38,25 @@ def test_greeting_uses_the_current_settings(web: TestClient, dkv_client: Client)
     job_id = web.post("/greetings", json={"name": "Ada"}).json()["id"]
     wait_until(lambda: web.get(f"/greetings/{job_id}").is_success)
     assert web.get(f"/greetings/{job_id}").json() == "Ahoy, Ada!"
+
+
+def test_repeated_request_adds_one_delayed_job(
+    web: TestClient, dkv_cluster: MemoryCluster, dkv_client: Client
+) -> None:
+    order = {"name": "Ada", "delay": 60}
+    job_id = web.post("/greetings", json=order).json()["id"]
+    assert web.post("/greetings", json=order).json()["id"] == job_id
+    assert WorkQueue(dkv_client, "greeter/queue").status().delayed == 1
+
+    dkv_cluster.advance(60)
+    wait_until(lambda: web.get(f"/greetings/{job_id}").is_success)
+
+
+def test_pending_greeting_can_be_cancelled(web: TestClient, dkv_client: Client) -> None:
+    job_id = web.post("/greetings", json={"name": "Ada", "delay": 60}).json()["id"]
+    assert web.delete(f"/greetings/{job_id}").status_code == 204
+    assert WorkQueue(dkv_client, "greeter/queue").count() == 0
+    assert web.delete(f"/greetings/{job_id}").status_code == 409
 
 
 def test_invalid_settings_are_ignored(
