@@ -42,6 +42,7 @@ MAX_RANGE_DELETE_KEYS = 1_000
 # second limit, but can always take one.
 MAX_TAKE_KEYS = 128
 MAX_TAKE_BYTES = 64 * KIB
+MAX_TXN_TAKES = 16  # The `take` operations that one transaction may execute.
 MAX_MARKER_BYTES = 512  # The value with which `take` marks a key.
 # The versions that one log entry may write beyond those in its payload, and the total size of their
 # keys (see `dkv_actors.core.kv.entry_budget`). A lease has the same limits, so that one entry can

@@ -24,6 +24,8 @@ from dkv import __version__
 
 BOOTSTRAP_LEVEL = 1  # The cluster is not bootstrapped yet, or its level is unknown.
 MIN_SUPPORTED_LEVEL = 6  # The lowest level at which this release can run a cluster.
+# The major and minor version that introduced each higher level.
+FIRST_VERSION_BY_LEVEL = {7: (2, 0)}
 
 
 class Release(NamedTuple):

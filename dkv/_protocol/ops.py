@@ -213,7 +213,8 @@ class Take(Operation, frozen=True):
     """Mark the first free keys under a prefix, and return them. Only a transaction may contain it.
 
     The key PREFIX+NAME is free unless its marker, MARKERS+NAME, has a lease, or the transaction has
-    changed either of them. The keys themselves stay as they are.
+    changed either of them. The keys themselves stay as they are. No two of the four prefixes may
+    overlap.
 
     Attributes:
         prefix: Where the keys are.

@@ -393,6 +393,8 @@ class BackupMetadata(MapResult, frozen=True):
     unused_leases: list[LeaseGroup]  # Those without keys, which only etcd's file format stores.
     last_write_ms: int = 0  # See `ChangesMetadata`.
     terms: bytes = b""  # Likewise.
+    feature_level: int = 0
+    keeping_leases: tuple[int, ...] = ()
 
 
 class ChangesMetadata(MapResult, frozen=True):
@@ -406,12 +408,14 @@ class ChangesMetadata(MapResult, frozen=True):
         last_write_ms: The Unix time in milliseconds at which `revision` was written, or 0 if the
             store has no version of that revision.
         since_timestamp_ms: Likewise for the revision `since`.
-        leases: The leases that this part's puts use, if they still exist.
+        leases: The leases that this part's puts use, if the node still knows them.
         access_tag: The fingerprint of the current access rules.
         access: The serialized rules, or None if the request carried their tag.
         history_versions: How many versions the writes after `since` have added to the history.
         history_bytes: The size of those versions.
         terms: The recent Raft terms, serialized (`dkv_actors.core.kv.terms`).
+        feature_level: The cluster's feature level, or 0 if it is below 7.
+        keeping_leases: The ids of those among `leases` that keep their keys.
     """
 
     cluster_id: bytes
@@ -426,6 +430,8 @@ class ChangesMetadata(MapResult, frozen=True):
     history_versions: int
     history_bytes: int
     terms: bytes
+    feature_level: int = 0
+    keeping_leases: tuple[int, ...] = ()
 
 
 class SnapshotResult(ArrayResult, frozen=True):

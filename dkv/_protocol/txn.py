@@ -191,7 +191,7 @@ def classify_txn(txn: TxnBody) -> WriteFlags:
     parts = list(txn.parts())
     for part in parts:
         if isinstance(part, TxnCompare):
-            is_heavy |= part.end is not None
+            is_heavy |= part.end is not None and part.target != "present"
         elif part.kind.route == "read":
             # The result of `lock_queue` is small, and is computed when the transaction is applied.
             reads |= type(part) is not ops.LockQueue

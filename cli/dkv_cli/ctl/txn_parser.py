@@ -19,6 +19,8 @@ from dkv_cli.ctl.raw_prefix import refuse_bare_name
 from dkv_cli.parameter_types import INTEGER, LEASE
 from dkv_services.formatting.text import escape
 
+# `present` only differs from `exists` in a nested transaction, which this syntax lacks.
+_TARGETS = [target for target in TARGETS if target != "present"]
 _MAX_TOKENS = 16  # More than any operation has.
 # The quantifiers are possessive, because the states for backtracking take 100 bytes per character.
 _QUOTED = rb""""(?:[^"\\]++|\\.)*+"|'[^']*'"""
@@ -82,9 +84,9 @@ def parse_compare(text: bytes) -> Compare:
         if relation or operands:
             raise click.UsageError(f"{target}(KEY) does not take an operator or a value")
         return If.exists(key) if target == "exists" else If.absent(key)
-    if target not in TARGETS:
+    if target not in _TARGETS:
         raise click.UsageError(
-            f"unknown comparison; expected {', '.join(TARGETS)}, exists or absent"
+            f"unknown comparison; expected {', '.join(_TARGETS)}, exists or absent"
         )
     if relation not in RELATIONS or len(operands) != 1:
         *others, last = RELATIONS

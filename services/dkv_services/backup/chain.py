@@ -9,9 +9,10 @@ from dkv_actors.core.kv.leases import LeasedKeys
 from dkv_actors.core.kv.store import SUM_MASK
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.catalog import BackupObject
-from dkv_services.backup.file_format import BackupError, BackupSummary, verify_backup
+from dkv_services.backup.file_format import BackupError, BackupHeader, BackupSummary, verify_backup
 from dkv_services.backup.repository import ObjectError, Repository
 from dkv_services.backup.restore_point import RestorePlan
+from dkv_services.backup.segments import SegmentHeader
 
 # The TTL of a lease that ended before the agent could look it up.
 DEFAULT_LEASE_TTL_MS = 60_000
@@ -86,12 +87,15 @@ class _LeaseTracker:
     def __init__(self) -> None:
         self._keys = LeasedKeys()
         self._leases: dict[int, BackupLease] = {}
+        self._keeping: set[int] = set()  # The ids of those that keep their keys.
         self._header_leases: dict[int, BackupLease] = {}
+        self._header_keeping: frozenset[int] = frozenset()
         # What to use instead of each record that was taken from the current header.
         self._fallbacks: dict[int, BackupLease] = {}
 
-    def begin_object(self, leases: Iterable[BackupLease]) -> None:
-        self._header_leases = {record.lease: record for record in leases}
+    def begin_object(self, header: BackupHeader | SegmentHeader) -> None:
+        self._header_leases = {record.lease: record for record in header.leases}
+        self._header_keeping = frozenset(header.keeping_leases)
         self._fallbacks = {}
 
     def apply(self, versions: list[Version]) -> None:
@@ -109,11 +113,14 @@ class _LeaseTracker:
         self._keys.attach(version.key, lease)
         if old_lease and not self._keys.count(old_lease):
             del self._leases[old_lease]
+            self._keeping.discard(old_lease)
             self._fallbacks.pop(old_lease, None)
         if lease and lease not in self._leases:
             # Apart from admins, only the owner of a lease can attach its first key.
             self._fallbacks[lease] = BackupLease(lease, DEFAULT_LEASE_TTL_MS, version.author)
             self._leases[lease] = self._header_leases.get(lease, self._fallbacks[lease])
+            if lease in self._header_keeping:
+                self._keeping.add(lease)
 
     def finish_base(self) -> None:
         """Note which leases had ended. Unlike a segment's header, that of a base is exact."""
@@ -125,10 +132,14 @@ class _LeaseTracker:
             # The lease ended here, so the header can only describe a later lease with its id.
             if version.value is None and version.lease in self._fallbacks:
                 self._leases[version.lease] = self._fallbacks[version.lease]
+                self._keeping.discard(version.lease)
 
-    def finish(self) -> tuple[BackupLease, ...]:
-        return tuple(
-            self._leases[lease] for lease in sorted(self._leases.keys() - self._keys.orphaned)
+    def finish(self, header: BackupHeader) -> BackupHeader:
+        """Return a header with the leases at the restore point."""
+        ids = sorted(self._leases.keys() - self._keys.orphaned)
+        return header._replace(
+            leases=tuple(self._leases[lease] for lease in ids),
+            keeping_leases=tuple(lease for lease in ids if lease in self._keeping),
         )
 
 
@@ -172,11 +183,11 @@ class _ChainReader:
                 yield from self._read_segment(item)
         if self.header.revision != self._plan.revision:
             raise BackupError(f"the changes do not lead to revision {self._plan.revision}")
-        self.header = self.header._replace(leases=self._leases.finish())
+        self.header = self._leases.finish(self.header)
 
     def _read_base(self) -> Iterator[list[Version]]:
         with self._repository.open_base(self._plan.base) as base:
-            self._leases.begin_object(base.header.leases)
+            self._leases.begin_object(base.header)
             for batch in base.versions():
                 self._leases.apply(batch)
                 self._on_progress(base.offset, self._total_bytes)
@@ -194,8 +205,9 @@ class _ChainReader:
             compacted = max(
                 self.header.compact_revision, min(segment.header.compact_revision, last)
             )
-            self.header = self.header._replace(compact_revision=compacted)
-            self._leases.begin_object(segment.header.leases)
+            level = max(self.header.feature_level, segment.header.feature_level)
+            self.header = self.header._replace(compact_revision=compacted, feature_level=level)
+            self._leases.begin_object(segment.header)
             self._check_write(item.after, segment.header.previous_write_ms)
             for batch in segment.versions():
                 for version in _between(batch, item.after, last):

@@ -46,8 +46,9 @@ class Changes(NamedTuple):
         since: The revision before the range.
         revision: The last revision in the range, or `since` if nothing has been written.
         versions: All versions in the range, in order. Revision 1 may have none.
-        leases: The leases that the versions use, unless they have already ended.
+        leases: The leases that the versions use, unless the node has forgotten them.
         head: The state of the cluster when the download began, including its access rules.
+        keeping_leases: The ids of those among `leases` that keep their keys.
     """
 
     since: int
@@ -55,6 +56,7 @@ class Changes(NamedTuple):
     versions: list[Version]
     leases: tuple[BackupLease, ...]
     head: ChangesMetadata
+    keeping_leases: tuple[int, ...] = ()
 
     @property
     def is_caught_up(self) -> bool:
@@ -217,13 +219,18 @@ def fetch_changes(
     part, head = _request_changes_of(kv, cluster, since=since, access_tag=access_tag)
     _check_history(head, since, since_timestamp_ms)
     leases = {record.lease: record for record in head.leases}
+    keeping_leases = set(head.keeping_leases)
     versions: list[Version] = []
+
+    def finish(revision: int) -> Changes:
+        keeping = tuple(sorted(keeping_leases))
+        return Changes(since, revision, versions, tuple(leases.values()), head, keeping)
+
     size = 0
     while part:
         for version in part:
             if size >= max_bytes and versions and version.revision != versions[-1].revision:
-                revision = versions[-1].revision
-                return Changes(since, revision, versions, tuple(leases.values()), head)
+                return finish(versions[-1].revision)
             versions.append(version)
             size += version_bytes(version) + _DECODED_VERSION_BYTES
         part, metadata = _request_changes_of(
@@ -237,7 +244,8 @@ def fetch_changes(
         )
         check_continues(metadata, head.terms, head.applied_index)
         leases |= {record.lease: record for record in metadata.leases}
-    return Changes(since, head.revision, versions, tuple(leases.values()), head)
+        keeping_leases.update(metadata.keeping_leases)
+    return finish(head.revision)
 
 
 def check_continues(head: ChangesMetadata, terms: bytes, log_index: int) -> None:

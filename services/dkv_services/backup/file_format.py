@@ -19,12 +19,14 @@ from hashlib import blake2b
 from typing import IO, Any, NamedTuple, Protocol, cast
 from zlib import crc32
 
+from msgspec import convert
 from msgspec.structs import asdict
 
 from dkv._errors import Misconfigured
 from dkv._ids import BACKUP_DIGEST_BYTES
 from dkv._limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB
 from dkv._packing import pack, unpack
+from dkv._protocol import ops
 from dkv._protocol.results import BackupLease, BackupMetadata, ungroup_leases
 from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.kv.key_index import is_live
@@ -37,6 +39,10 @@ from dkv_services.backup.batches import decode_batch
 
 OTHER_BACKUP_ADVICE = "Use another backup"
 FORMAT = 5
+# The same layout, from feature level 7 on. The number makes dkv 1.4 refuse the file, because it
+# would ignore `keeping_leases`, and its clients would not find all of a queue's jobs.
+_LEVEL_7_FORMAT = 6
+READABLE_FORMATS = (FORMAT, _LEVEL_7_FORMAT)
 
 _MAGIC = b"dkv-backup "
 _MAX_FIRST_LINE_BYTES = 32
@@ -79,6 +85,8 @@ class BackupHeader(NamedTuple):
         leases: The leases that have keys attached.
         access: The serialized access rules, or empty if there are none.
         gaps: The revision gaps that earlier restores have left.
+        feature_level: The cluster's feature level, or 0 if it is not known.
+        keeping_leases: The ids of those among `leases` that keep their keys.
     """
 
     cluster_id: bytes
@@ -93,10 +101,17 @@ class BackupHeader(NamedTuple):
     leases: tuple[BackupLease, ...] = ()
     access: bytes = b""
     gaps: tuple[Gap, ...] = ()
+    feature_level: int = 0
+    keeping_leases: tuple[int, ...] = ()
 
     def pack(self) -> bytes:
         """Serialize the header as a msgpack map."""
         return pack(self._asdict())
+
+
+def format_at(feature_level: int) -> int:
+    """Return the number of the format for a cluster's snapshots and segments."""
+    return _LEVEL_7_FORMAT if feature_level >= ops.Take.kind.level else FORMAT
 
 
 def parse_header(fields: Mapping[str, Any]) -> BackupHeader:
@@ -110,9 +125,10 @@ def parse_header(fields: Mapping[str, Any]) -> BackupHeader:
     values = {name: fields[name] for name in BackupHeader._fields if name in fields}
     values["leases"] = tuple(parse_lease(*lease) for lease in fields["leases"])
     values["gaps"] = tuple(Gap(*pair) for pair in fields["gaps"])
+    values["keeping_leases"] = convert(fields.get("keeping_leases", ()), tuple[int, ...])
     header = BackupHeader(**values)
     for value, (name, kind) in zip(header, BackupHeader.__annotations__.items(), strict=True):
-        if name not in ("leases", "gaps") and type(value) is not kind:
+        if name not in ("leases", "gaps", "keeping_leases") and type(value) is not kind:
             raise TypeError(
                 f"header field {name} must be of type {kind.__name__}, got {type(value).__name__}"
             )
@@ -209,7 +225,7 @@ class BackupSource(Protocol):
 
 def pack_backup(header: BackupHeader, parts: Iterable[list[Version]]) -> Iterator[bytes]:
     """Yield a backup's first line and then each record. Every part must be non-empty."""
-    return pack_records(_MAGIC + b"%d\n" % FORMAT, header.pack(), parts)
+    return pack_records(_MAGIC + b"%d\n" % format_at(header.feature_level), header.pack(), parts)
 
 
 def pack_records(
@@ -361,7 +377,7 @@ class BackupReader(RecordReader):
         number = line.removeprefix(_MAGIC).removesuffix(b"\n")
         if not line.startswith(_MAGIC) or not line.endswith(b"\n") or not number.isdigit():
             raise BackupError(f"{self._name} is not a dkv backup, or its header is corrupt")
-        if int(number) != FORMAT:
+        if int(number) not in READABLE_FORMATS:
             self._refuse_obsolete()
             raise BackupError(
                 f"{self._name} uses backup format {int(number)}, which this version of dkv cannot "

@@ -17,15 +17,15 @@ from dkv_actors.core.kv.reads.backup import access_rules_tag
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.catalog import BackupObject
 from dkv_services.backup.file_format import (
-    FORMAT,
+    READABLE_FORMATS,
     BackupError,
     RecordReader,
+    format_at,
     pack_records,
     parse_lease,
 )
 
 _MAGIC = b"dkv-changes "
-_FIRST_LINE = _MAGIC + b"%d\n" % FORMAT
 
 
 class SegmentHeader(msgspec.Struct, frozen=True):
@@ -34,9 +34,11 @@ class SegmentHeader(msgspec.Struct, frozen=True):
     Attributes:
         name: The name under which the object was stored.
         compact_revision: The cluster's compacted revision when the segment was read.
-        leases: The leases that the versions use, except for those that had already ended.
+        leases: The leases that the versions use, except for those that the node had forgotten.
         access: The serialized access rules, in an object of the kind `access`.
         previous_write_ms: The Unix time of the write that a segment continues, or 0 if unknown.
+        feature_level: The cluster's feature level when the segment was read, or 0 if unknown.
+        keeping_leases: The ids of those among `leases` that keep their keys.
     """
 
     name: str
@@ -44,11 +46,18 @@ class SegmentHeader(msgspec.Struct, frozen=True):
     leases: tuple[BackupLease, ...] = ()
     access: bytes = b""
     previous_write_ms: int = 0
+    feature_level: int = 0
+    keeping_leases: tuple[int, ...] = ()
 
 
 def pack_segment(header: SegmentHeader, parts: Sequence[list[Version]] = ()) -> Iterator[bytes]:
     """Yield the bytes of an object. `parts` are non-empty batches of versions, in order."""
-    return pack_records(_FIRST_LINE, msgspec.msgpack.encode(header), parts)
+    first_line = _first_line(format_at(header.feature_level))
+    return pack_records(first_line, msgspec.msgpack.encode(header), parts)
+
+
+def _first_line(number: int) -> bytes:
+    return _MAGIC + b"%d\n" % number
 
 
 class SegmentReader(RecordReader):
@@ -67,7 +76,7 @@ class SegmentReader(RecordReader):
         super().__init__(file, item.name)
         self._item = item
         line = self._read_line()
-        if line != _FIRST_LINE:
+        if line not in map(_first_line, READABLE_FORMATS):
             if line.startswith(_MAGIC):
                 self._refuse_obsolete()
                 raise self._error("unknown format; use the version of dkv that wrote it")

@@ -7,7 +7,8 @@ members start empty, and therefore receive the state as a snapshot (docs/decisio
 The state is restored as follows:
 
 * Keys, users, roles and certificate revocations are restored.
-* Leases are restored with their full TTL.
+* Leases are restored with their full TTL. Those that keep their keys still do, unless the new
+  cluster starts below feature level 7. Its members determine that level, not the backup.
 * Sessions are not restored, and their clients get `session_lost`: the responses since the backup
   are gone, so retries could not be deduplicated. New session ids come from a range that no other
   cluster uses, derived from its id and a random number that the first leader chooses.
@@ -157,8 +158,10 @@ def write_state(
     records = Records({})
     records.put(GAPS_RECORD, _provisional_gaps(summary))
     leases = Leases(records)
+    keeping_leases = frozenset(summary.header.keeping_leases)
     for lease, ttl_ms, owner in summary.header.leases:
-        leases.set(lease, LeaseRecord(ttl_ms, summary.cluster_time_ms + ttl_ms, owner))
+        deadline = summary.cluster_time_ms + ttl_ms
+        leases.set(lease, LeaseRecord(ttl_ms, deadline, owner, lease in keeping_leases))
     if summary.header.access:
         records.put(ACCESS_RECORD, unpack_access(summary.header.access))
     meta = _restored_meta(initial_meta.disk_id, seed, summary)._replace(

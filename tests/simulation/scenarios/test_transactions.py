@@ -32,7 +32,7 @@ def test_new_operations_are_rejected_until_all_members_support_them() -> None:
     # Only NEXT, a made-up future release, has the operation "put_new".
     new_operation = ("put_new", b"new", b"v")
     new_argument = ("delete", b"k", None, 1)
-    assert "upgrade all members" in execute_op(world, "n1", new_operation).error_message
+    assert "start all members" in execute_op(world, "n1", new_operation).error_message
     header = session_header(world.open_session("n1"))
     outcomes = world.call_many("n1", PUT, new_operation, new_argument, **header)
     assert [outcome.code for outcome in outcomes] == ["ok", "unsupported", "unsupported"]

@@ -166,7 +166,7 @@ def test_new_part_of_transaction_waits_for_last_node(part: str) -> None:
     outcome = execute_op(world, "n1", NEW_TXNS[part], **header)
     check_convergence(world)
     assert outcome.code == "unsupported"
-    assert "upgrade all members" in outcome.error_message
+    assert "start all members" in outcome.error_message
     assert execute_op(world, "n2", NEW_TXNS[part]).code == "unsupported"
     for name in ("n2", "n3"):
         world.reinstall(name)

@@ -11,9 +11,11 @@ from dkv._limits import (
     MAX_IMPLICIT_KEY_BYTES,
     MAX_IMPLICIT_KEYS,
     MAX_SUB_REVISIONS,
+    MAX_TAKE_BYTES,
     MAX_TXN_DEPTH,
     MAX_TXN_KEYS,
     MAX_TXN_PARTS,
+    MAX_TXN_TAKES,
     MIN_LEASE_TTL_MS,
     SEQUENCE_WINDOW,
 )
@@ -51,7 +53,10 @@ _FIRST_LEVEL = 6  # That of dkv 1.0, which has everything that declares a lower 
 
 # The names from `_list_undeclared` that were added after 1.0. The code that uses one of them must
 # check the cluster's level itself.
-CHECKED_BY_HAND: dict[str, int] = {}
+CHECKED_BY_HAND: dict[str, int] = {
+    "limit on taken bytes: 65536": 7,
+    "limit on transaction takes: 16": 7,
+}
 
 # Applying an entry depends on these, so a replica with another value would diverge.
 _STATE_LIMITS = StateLimits()
@@ -82,11 +87,13 @@ _LIMITS = {
     "sessions per name": _STATE_LIMITS.sessions_per_name_max,
     "short lease ttl ms": MAX_SHORT_LEASE_TTL_MS,
     "shortest lease ttl ms": MIN_LEASE_TTL_MS,
+    "taken bytes": MAX_TAKE_BYTES,
     "transaction branch length": REQUEST_CEILINGS.txn_ops_max,
     "transaction depth": MAX_TXN_DEPTH,
     "transaction keys": MAX_TXN_KEYS,
     "transaction parts": MAX_TXN_PARTS,
     "transaction read bytes": MAX_TXN_READ_BYTES,
+    "transaction takes": MAX_TXN_TAKES,
     "users": MAX_USERS,
     "value bytes": REQUEST_CEILINGS.value_bytes_max,
 }

@@ -91,7 +91,7 @@ def _summarize(state: State, results: EntryResults) -> Outcome:
         [
             [*map(_error_to_json, response.errors)],
             response.revision,
-            _tuples_to_lists(response.results),
+            _to_json(response.results),
         ]
         for response in responses
     ]
@@ -102,8 +102,10 @@ def _error_to_json(error: OperationFailure) -> list[Any]:
     return [*error[:3]] if error.txn_index is None else [*error[:3], error.txn_index]
 
 
-def _tuples_to_lists(value: Any) -> Any:
-    return [*map(_tuples_to_lists, value)] if isinstance(value, tuple) else value
+def _to_json(value: Any) -> Any:
+    if isinstance(value, bytes):
+        return value.hex()
+    return [*map(_to_json, value)] if isinstance(value, tuple) else value
 
 
 class _LogBuilder:

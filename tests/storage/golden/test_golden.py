@@ -97,7 +97,8 @@ def test_golden_log_covers_all_entry_kinds_writes_and_errors() -> None:
         for index, op in enumerate(request.ops)
         if not {None, index} & {error[0] for error in errors}
     }
-    assert successful_ops == {name for name, row in OPERATIONS.items() if row.route == "write"}
+    writes = {name for name, row in OPERATIONS.items() if row.route == "write"}
+    assert successful_ops == writes - {"take"}  # It only succeeds inside a transaction.
     error_codes = {Code(error[1]).name for errors, *_rest in responses for error in errors}
     sources = "".join(
         map(getsource, (access, apply, quota, state, sessions, validation, txn, txn_protocol))

@@ -8,7 +8,7 @@ EXPIRE entry, which expires the leases that are due.
 
 from typing import Any
 
-from dkv._limits import INT_MAX, MAX_IMPLICIT_KEYS, MAX_TXN_LIST_LENGTH
+from dkv._limits import INT_MAX, MAX_IMPLICIT_KEYS, MAX_TXN_LIST_LENGTH, MAX_TXN_TAKES
 from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
 from dkv._protocol.txn import RELATIONS, TARGETS
@@ -17,6 +17,10 @@ from tests.support.protocol.requests import txn
 
 def _put(key: bytes, value: bytes = b"", **options: Any) -> RawOp:
     return operation("put", key=key, value=value, **options)
+
+
+def _take(lease: int = 11, **options: Any) -> RawOp:
+    return operation("take", prefix=b"j/", markers=b"k/", value=b"me", lease=lease, **options)
 
 
 def _compares(*keys: bytes) -> list[RawOp]:
@@ -153,4 +157,33 @@ STEPS: dict[str, list[RawOp] | int] = {
     ],
     "the full lease expires alone": 2_000,
     "the next lease expires in the next entry": 0,
+    "keys to take": [_put(key, b"1") for key in (b"j/1", b"j/3", b"j/4", b"i/2", b"i/3", b"h/2")],
+    "takes that are refused": [
+        _take(ttl_ms=1),
+        txn(_take()),
+        txn(_take(ttl_ms=1, notes=b"k/n")),
+        txn(_take(ttl_ms=1, second_prefix=b"j")),
+        txn(_take(ttl_ms=1), ("lease_revoke", 11)),
+        txn(*[_take(ttl_ms=1)] * (MAX_TXN_TAKES + 1)),
+    ],
+    "takes that find nothing grant no lease": [
+        txn(_take(ttl_ms=1, **options))
+        for options in ({"start": b"5"}, {"end": b"1"}, {"not_before_ms": INT_MAX - 1})
+    ],
+    "takes share a lease and a limit": [
+        txn(_take(ttl_ms=1), _take(ttl_ms=1, limit=2, second_prefix=b"i/", notes=b"h/"))
+    ],
+    "a take skips held and changed keys": [
+        txn(("delete", b"j/1"), ("delete", b"k/1"), ("delete", b"j/3"), _take(second_prefix=b"i/"))
+    ],
+    "presence reflects earlier writes": [
+        txn(write, txn(when=[("present", "=", 1, b"h/", b"h0")]))
+        for write in (("delete", b"h/2"), _put(b"h/3"))
+    ],
+    "a lease that keeps its keys is renewed and revoked": [
+        ("lease_renew", 11),
+        ("lease_revoke", 11),
+    ],
+    "an abandoned key is taken again": [txn(_take(12, ttl_ms=1))],
+    "a lease that keeps its keys expires": 2_000,
 }

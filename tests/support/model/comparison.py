@@ -97,8 +97,9 @@ class Comparison:
         model = self.model
         state = replica.state
         deadlines = {lease: record.deadline for lease, record in state.leases.by_id.items()}
-        expected = model.revision, model.compacted, model.deadlines
-        actual = state.revision, state.compacted_revision, deadlines
+        keeping_leases = frozenset(filter(state.keeps_keys, deadlines))
+        expected = model.revision, model.compacted, model.deadlines, model.keeping_leases
+        actual = state.revision, state.compacted_revision, deadlines, keeping_leases
         assert expected == actual, f"the model is at {expected}, dkv at {actual}"
         for revision in range(previous_revision + 1, model.revision + 1):
             stored_items: list[Any] = []

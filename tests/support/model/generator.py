@@ -19,7 +19,8 @@ T = TypeVar("T")
 
 ROOT = b"app/txn/"
 PREFIXES = [ROOT + name for name in (b"a/", b"b/", b"c/")]
-KEYS = [prefix + name for prefix in PREFIXES for name in (b"1", b"2", b"3", b"4")]
+_NAMES = (b"1", b"2", b"3", b"4")
+KEYS = [prefix + name for prefix in PREFIXES for name in _NAMES]
 _VALUES = (b"", b"text", b"1", b"2", b"7", b"-3", b"40", b"500", b"%d" % (2**63 - 1))
 _READS = ("get", "get", "list")
 # Repetition adds weight. "add" increments a number, and "copy" copies or moves a prefix.
@@ -34,6 +35,7 @@ _STANDALONE_WRITES = (
     "lease_grant",
     "lease_revoke",
 )
+_TXN_WRITES = (*_STANDALONE_WRITES, "delete_range", "take", "take")
 _LEASES = (1, 2, 3)
 
 
@@ -49,7 +51,7 @@ class TxnGenerator:
     def body(self, *, writes: bool = True, tag: bytes = b"", depth: int = 1) -> bytes:
         """Return a packed transaction. `tag` makes it unique without changing its effect."""
         rng = self._rng
-        names = (*_STANDALONE_WRITES, "delete_range", *_READS, *_READS) if writes else _READS
+        names = (*_TXN_WRITES, *_READS, *_READS) if writes else _READS
 
         def generate_op() -> RawOp:
             if depth < 4 and rng.random() < 0.15:
@@ -67,7 +69,8 @@ class TxnGenerator:
         rng = self._rng
         item = self._item()
         target = rng.choice([*TARGETS])
-        operand = rng.randint(0, 3) if target == "count" else getattr(item, target)
+        highest = {"count": 3, "present": 1}.get(target)
+        operand = rng.randint(0, highest) if highest else getattr(item, target)
         keys = self._range() if rng.random() < 0.4 else (item.key,)
         relation = rng.choice(("=", "=", *RELATIONS))
         return target, relation, b"1" if operand is None else operand, *keys
@@ -89,6 +92,8 @@ class TxnGenerator:
             case "copy":
                 prefix, destination = self._copy_prefixes()
                 return name, prefix, self._maybe(ROOT) or destination, rng.random() < 0.5
+            case "take":
+                return operation(name, **self._take_arguments())
             case "lease_grant":
                 return name, self._lease(exists=False), rng.choice((1, 2_500, 3_000))
             case "lease_revoke" | "lease_renew":
@@ -110,6 +115,25 @@ class TxnGenerator:
         options["suffix"] = b"-s" if options["sequential"] and options["lease"] else None
         is_empty = options["ignore_value"] and rng.random() < 0.9
         return options | {"value": b"" if is_empty else rng.choice(_VALUES)}
+
+    def _take_arguments(self) -> dict[str, Any]:
+        rng = self._rng
+        prefix, markers = self._copy_prefixes()
+        (third,) = set(PREFIXES) - {prefix, markers}
+        ttl_ms = self._maybe(rng.choice((1, 2_500)), 0.5)
+        return {
+            "prefix": prefix,
+            "markers": markers,
+            "value": rng.choice(_VALUES),
+            "lease": self._lease(exists=not ttl_ms),
+            "ttl_ms": ttl_ms,
+            "limit": rng.choice((None, 2, 5)),
+            "start": self._maybe(rng.choice(_NAMES), 0.2),
+            "end": self._maybe(rng.choice(_NAMES), 0.2),
+            rng.choice(("second_prefix", "notes")): self._maybe(ROOT, 0.05)
+            or self._maybe(third, 0.7),
+            "not_before_ms": self._maybe(rng.choice((1, 2**62))),
+        }
 
     def _maybe(self, value: T, chance: float = 0.1) -> T | None:
         """Return `value` with the given probability, and otherwise None."""

@@ -2,12 +2,14 @@
 
 Each operation sees the effects of the earlier ones. Compares see the store as it was before the
 transaction. So does a write's `expected` argument, the mod revision that its key must have.
+Only the target `present` sees the earlier operations.
 Size limits are not modelled.
 
 Each operation's method names all of its arguments, so that a new one is never silently ignored.
 """
 
 import re
+from itertools import permutations
 from typing import Any, NamedTuple
 
 import msgpack
@@ -85,6 +87,7 @@ class Interpreter:
         author: The principal that sends the transaction.
         timestamp_ms: The Unix time of the transaction, in milliseconds.
         foreign_leases: The leases that other principals own.
+        keeping_leases: The leases whose end detaches their keys.
     """
 
     def __init__(
@@ -95,7 +98,9 @@ class Interpreter:
         author: str = "",
         timestamp_ms: int = 0,
         foreign_leases: frozenset[int] = frozenset(),
+        keeping_leases: frozenset[int] = frozenset(),
     ) -> None:
+        self.keeping_leases = set(keeping_leases)
         self._foreign_leases = foreign_leases
         self._snapshots = snapshots
         self._compacted = compacted
@@ -108,6 +113,8 @@ class Interpreter:
         self.changes: list[Item] = []
         self._claimed: list[tuple[bytes, bytes]] = []  # Ranges that were deleted or copied.
         self._revoked: list[int] = []
+        self._taken_count = 0
+        self._granted_by_takes: set[int] = set()
 
     def execute(self, op: tuple[Any, ...]) -> Any:
         """Return the result of an operation, or raise `RejectedError`."""
@@ -131,8 +138,11 @@ class Interpreter:
     def _evaluate_compare(
         self, target: str, relation: str, operand: Any, start: bytes, end: bytes | None = None
     ) -> bool:
-        items = items_within(self._before, start, start + b"\0" if end is None else end)
-        if target == "count":
+        end = start + b"\0" if end is None else end
+        items = items_within(self._before, start, end)
+        if target == "present":
+            values = [int(bool(items_within(self.keys, start, end)))]
+        elif target == "count":
             values = [len(items)]
         else:
             values = [getattr(item, target) for item in items or [Item(start)]]
@@ -198,6 +208,57 @@ class Interpreter:
             self._remove([item] if move else [])
         return len(items)
 
+    def _take(
+        self,
+        prefix: bytes,
+        markers: bytes,
+        value: bytes,
+        lease: int,
+        ttl_ms: int,
+        limit: int,
+        start: bytes,
+        end: bytes,
+        second_prefix: bytes,
+        notes: bytes,
+        not_before_ms: int,
+    ) -> "Read":
+        named = [part for part in (prefix, second_prefix, markers, notes) if part]
+        reject_if(any(one.startswith(other) for one, other in permutations(named, 2)), "invalid")
+        free = self._find_free([part for part in (prefix, second_prefix) if part], markers, start)
+        is_due = self._timestamp_ms >= not_before_ms
+        room = max(limit - self._taken_count, 0) if is_due else 0
+        names = [name for name in sorted(free) if is_within(name, start, end)][:room]
+        self._taken_count += len(names)
+        granted_ms = 0
+        if names and ttl_ms and lease not in self._granted_by_takes:
+            granted_ms = self._lease_grant(lease, ttl_ms)
+            self._granted_by_takes.add(lease)
+            self.keeping_leases.add(lease)
+        reject_if(names and lease in self._revoked, CONFLICT)
+        reject_if(names and lease not in self.ttls, "lease_not_found")
+        first_change = len(self.changes)
+        rows = []
+        for name in names:
+            marker = self._get_for_write(markers + name)
+            self._set(marker, value, lease)
+            note = self._before.get(notes + name) if notes else None
+            rows.append((free[name].key, free[name].value, note and note.value, marker.version > 0))
+        rest = min(free.keys() - names, default=None), granted_ms, self._timestamp_ms
+        return Read((tuple(rows), *rest), (first_change, len(rows), *rest))
+
+    def _find_free(self, prefixes: list[bytes], markers: bytes, start: bytes) -> dict[bytes, Item]:
+        """Return the keys that `take` may mark, by name. Of two with one name, the lower counts."""
+        changed = {change.key for change in self.changes}
+        free: dict[bytes, Item] = {}
+        for prefix in sorted(prefixes):
+            for item in self._before.values():
+                name = item.key.removeprefix(prefix)
+                is_held = self._before.get(markers + name, Item(b"")).lease
+                is_changed = any(part + name in changed for part in (*prefixes, markers))
+                if name != item.key and name >= start and not (is_held or is_changed):
+                    free.setdefault(name, item)
+        return free
+
     def _lease_grant(self, lease: int, ttl_ms: int) -> int:
         reject_if(lease in self.ttls or lease in self._revoked, "lease_exists")
         self.ttls[lease] = max(ttl_ms, 2_000)
@@ -207,12 +268,25 @@ class Interpreter:
         reject_if(lease not in self.ttls, "lease_not_found")
         del self.ttls[lease]
         self._revoked.append(lease)
+        if lease in self.keeping_leases:
+            self.keeping_leases.remove(lease)
+            return self._detach(lease)
         for item in (*self._before.values(), *self.keys.values()):
             if item.lease == lease:
                 self._claim(item.key, item.key + b"\0")
         return self._remove(
             sorted(item for item in self.keys.values() if item.lease == lease), lease
         )
+
+    def _detach(self, lease: int) -> int:
+        """Empty and detach a lease's keys, except for those that the transaction has deleted."""
+        written = [item for item in self.keys.values() if item.revision == self._revision]
+        for item in written:
+            reject_if(lease in (item.lease, self._before.get(item.key, item).lease), CONFLICT)
+        items = sorted(item for item in self.keys.values() if item.lease == lease)
+        for item in items:
+            self._set(self._get_for_write(item.key), b"", 0)
+        return len(items)
 
     def _check_revision(self, key: bytes, expected: int | None) -> None:
         revision = self._before.get(key, Item(key)).revision
@@ -294,16 +368,16 @@ class Interpreter:
 
 
 class Read(NamedTuple):
-    """The expected outcome of a read inside a transaction.
+    """The expected outcome of a read or a `take` inside a transaction.
 
     Attributes:
         result: What the client receives.
-        changes_before: The number of earlier changes in the transaction. Replicas record this
-            number instead of the result, and compute the result only for the reply.
+        placeholder: What replicas record instead, because they compute the result only for the
+            reply. For a read, it is the number of earlier changes in the transaction.
     """
 
     result: Any
-    changes_before: int
+    placeholder: Any
 
     def matches(self, actual: Any) -> bool:
         return bool(actual == self.result)
@@ -323,7 +397,7 @@ def results_match(result: Any, actual: Any, *, with_reads: bool = True) -> bool:
     Pass `with_reads=False` for a result as replicas record it (see `Read`).
     """
     if isinstance(result, Read):
-        return result.matches(actual) if with_reads else actual == result.changes_before
+        return result.matches(actual) if with_reads else actual == result.placeholder
     if isinstance(result, tuple) and isinstance(actual, tuple) and len(result) == len(actual):
         return all(
             results_match(*pair, with_reads=with_reads) for pair in zip(result, actual, strict=True)

@@ -30,7 +30,7 @@ _OPEN_OPS = (
     *("leases", "space", "hash", "access", "members", "member_list", "status", "authenticate"),
 )
 _WRITER_OPS = (
-    *("put", "add", "delete", "delete_range", "copy", "txn"),
+    *("put", "add", "delete", "delete_range", "copy", "take", "txn"),
     *("lease_grant", "lease_renew", "lease_revoke", "open_session", "keep_alive", "close_session"),
 )
 
@@ -169,6 +169,10 @@ class Rules(NamedTuple):
             case "copy":
                 yield self.can_access_prefix(caller, fields["prefix"], fields["move"])
                 yield self.can_access_prefix(caller, fields["to"], True)
+            case "take":
+                for name in ("prefix", "markers", "second_prefix", "notes"):
+                    yield not fields[name] or self.can_access_prefix(caller, fields[name], True)
+                yield self.may_use_lease(caller, fields["lease"])
             case "lease_grant" | "lease_renew" | "lease_revoke":
                 yield self.may_use_lease(caller, fields["lease"])
             case "access_reset" | "access_unrevoke":

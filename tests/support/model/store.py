@@ -16,6 +16,7 @@ class ModelStore:
         self.changes: list[list[Item]] = [[], []]  # Indexed by revision.
         self.ttls: dict[int, int] = {}  # Milliseconds, by lease id.
         self.deadlines: dict[int, int] = {}  # Cluster time, by lease id.
+        self.keeping_leases: frozenset[int] = frozenset()  # Their end detaches their keys.
         # The leases that the next write's author may not use. That write is denied if it moves
         # (renames) a key that is attached to one of them.
         self.foreign_leases: frozenset[int] = frozenset()
@@ -33,6 +34,7 @@ class ModelStore:
         """Execute a write, and return its result or a `RejectedError`."""
         try:
             reject_if(op[0] not in OPERATIONS, "unsupported")
+            reject_if(op[0] == "take", "invalid")  # Only a transaction may contain it.
             if op[0] == "compact":
                 return self._compact(**named_arguments(op))
             if op[0] == "lease_renew":
@@ -82,12 +84,14 @@ class ModelStore:
             author,
             entry.timestamp_ms,
             self.foreign_leases,
+            self.keeping_leases,
         )
         result = interpreter.execute(op)
         if interpreter.changes:
             self.snapshots.append(interpreter.keys)
             self.changes.append(interpreter.changes)
         self.ttls = interpreter.ttls
+        self.keeping_leases = frozenset(interpreter.keeping_leases)
         self.deadlines = {
             lease: self.deadlines.get(lease, entry.cluster_time_ms + ttl_ms)
             for lease, ttl_ms in interpreter.ttls.items()

@@ -24,6 +24,7 @@ CHANGES = (
     "delete",
     "delete_range",
     "copy",
+    "take",
     "lease_grant",
     "lease_revoke",
     "txn",

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from dkv._packing import pack
+from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
 from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.world import World
@@ -19,6 +20,12 @@ def txn(
 def leased_put(key: bytes, lease: int) -> RawOp:
     # None means that the put is not conditional on the key's revision.
     return "put", key, b"v", None, lease
+
+
+def take(lease: int = 1, **options: Any) -> RawOp:
+    """Return a `take` that grants a lease, and marks keys under j/ with keys under m/."""
+    defaults = {"prefix": b"j/", "markers": b"m/", "value": b"me", "ttl_ms": 2_000}
+    return operation("take", lease=lease, **defaults | options)
 
 
 def execute_op(world: World, node: str, op: RawOp, **header: int) -> Outcome:

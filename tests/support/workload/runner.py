@@ -11,7 +11,7 @@ from secrets import token_hex
 from threading import Event, Thread
 from typing import Protocol, Self
 
-from dkv._errors import ConditionFailed, Unavailable
+from dkv._errors import Code, ConditionFailed, Invalid, Unavailable
 from dkv.recipes import WorkQueue
 from dkv_services.check.linearizability import RecordedOp
 from tests.support.waiting import wait_until
@@ -245,8 +245,16 @@ class Workload:
         return True
 
     def _work(self, queue: WorkQueue, rng: Random) -> bool:
-        self.added_jobs.append(queue.put("job"))
-        job = queue.claim(TIMEOUT_S)
+        if len(self.added_jobs) == len(self.finished_jobs):
+            self.added_jobs.append(queue.put("job"))
+        try:
+            job = queue.claim(TIMEOUT_S)
+        except Invalid as error:
+            if error.code is not Code.UNSUPPORTED:
+                raise
+            # The feature level is too low. One job stays in the queue until it has risen.
+            self._stopping.wait(0.2)
+            return True
         assert job is not None, "a job was lost"
         with job:
             time.sleep(rng.uniform(0.02, 0.2))

@@ -157,14 +157,14 @@ def test_dash_means_a_standard_stream_wherever_a_file_is_expected(
     """When data goes to standard output, status messages go to standard error."""
     for name in ("-", "/dev/stdout"):
         backup = shell.ctl("snapshot", "save", name)
-        assert backup.stdout.startswith(b"dkv-backup 5\n")
+        assert backup.stdout.startswith(b"dkv-backup 6\n")
         assert b"hash" in backup.stderr
     assert shell.ctl("snapshot", "inspect", "-", input_data=backup.stdout).returncode == Exit.OK
     restore = ("restore", "-", "--name=n1", "--initial-cluster=n1=127.0.0.1:9", "--insecure")
     assert shell.run("dkv", *restore, input_data=backup.stdout).returncode == 0
     assert shell.run("dkv", "inspect", "n1.dkv").returncode == 0
     recovery = shell.run("dkv", "recover", "n1.dkv", "--save", "-")
-    assert recovery.stdout.startswith(b"dkv-backup 5\n")
+    assert recovery.stdout.startswith(b"dkv-backup 6\n")
     assert b"n1.dkv" in recovery.stderr
     assert shell.ctl("put", "k", "--file", "-", input_data=b"value").returncode == Exit.OK
     assert shell.ctl("get", "k").stdout == b"value"

@@ -8,7 +8,9 @@ then upgrades for good. After each node's restart, every node takes the lead in 
 Meanwhile, a client of each version runs the checked workload of the tests, with watches, locks and
 a shared work queue. None of their calls may fail. An etcd client runs the workload too, and may see
 errors, but no wrong result. The backup agent changes its version with the nodes. In the end, every
-node must have every acknowledged write, as must the backup when either version restores it.
+node must have every acknowledged write, as must the backup. The earlier version must be able to
+restore that backup for as long as the level is held. If the new queue needs a higher level, the new
+client's worker waits for it.
 
 Each step prints its duration and the longest gap between two writes. With HEAD as the commit, this
 measures a rolling restart. The commit must be release 1.0.0 or later.
@@ -121,11 +123,25 @@ class Deployment:
                     Operator(self.cluster).transfer(name)
                 self._wait_for_progress()
 
+    def has_new_worker_run(self) -> bool:
+        self.new.wait_for_progress()
+        return bool(self.new.report.finished_jobs)
+
     def _wait_for_progress(self) -> None:
         self.old.wait_for_progress()
         self.etcd.wait_for_progress()
 
-    def verify(self, old_source: Path) -> str:
+    def check_restore(self, source: Path, puts: dict[str, str]) -> None:
+        """Restore the backup with a source tree's commands, and check that it has these writes."""
+        self.agent.wait_until_caught_up()
+        use_commands(self.repository, source)
+        with (
+            tempfile.TemporaryDirectory(dir=self.cluster.directory) as directory,
+            self.repository.restored_node(Path(directory) / "restored") as restored,
+        ):
+            check_puts(restored, "n1", puts)
+
+    def verify(self) -> str:
         """Check the finished workloads against each other and the data, and return a summary."""
         old, new = self.old.report, self.new.report
         errors = old.errors + new.errors
@@ -140,12 +156,7 @@ class Deployment:
         puts = old.acknowledged_puts | new.acknowledged_puts | self.etcd.acknowledged_puts()
         for name in self.cluster.names:
             check_puts(self.cluster, name, puts)
-        self.agent.wait_until_caught_up()
-        for number, source in enumerate((old_source, ROOT)):
-            use_commands(self.repository, source)
-            directory = self.cluster.directory / f"restored-{number}"
-            with self.repository.restored_node(directory) as restored:
-                check_puts(restored, "n1", puts)
+        self.check_restore(ROOT, puts)
         return (
             f"{len(puts)} keys created, the lock acquired {len(holds)} times, {len(jobs)} jobs "
             f"run, and no native call failed; {len(self.etcd.errors)} etcd calls failed"
@@ -189,13 +200,16 @@ def run(commit: str) -> None:
                 assert old.report.client_version == old_version
                 deployment = Deployment(cluster, repository, agent, old, new, etcd_client)
                 deployment.install(ROOT, CURRENT_RELEASE.version, old_level)
+                new.wait_for_progress()
+                deployment.check_restore(old_source, new.report.acknowledged_puts)
                 deployment.install(old_source, old_version, old_level)
                 deployment.install(ROOT, CURRENT_RELEASE.version, None)
                 wait_until(
                     lambda: read_feature_level(cluster) == CURRENT_RELEASE.level,
                     "the feature level is raised",
                 )
-            summary = deployment.verify(old_source)
+                wait_until(deployment.has_new_worker_run, "the new worker has run a job")
+            summary = deployment.verify()
         print(f"Upgraded from {old_version} to {CURRENT_RELEASE.version}: {summary}.")
 
 

@@ -67,6 +67,7 @@ class LeaseDeletion(Struct, frozen=True, gc=False):
     author: str
     revision: int
     keys: tuple[bytes, ...]
+    is_detached: bool = False
 
 
 class EntryResults(Struct, frozen=True, gc=False):
@@ -375,14 +376,19 @@ class Applier:
         The keys of a lease that keeps them are detached instead.
         """
         self._entry_budget.spend(ImplicitWrites(len(keys), sum(map(len, keys))))
-        self._write(dict.fromkeys(keys, end_of_lease(self._state, lease)))
+        changes = dict.fromkeys(keys, end_of_lease(self._state, lease))
+        self._write(changes)
         if lease:
-            self._record_lease_deletion(keys)
+            self._record_lease_deletion(keys, changes)
 
-    def _record_lease_deletion(self, keys: Collection[bytes]) -> None:
-        if keys:
-            deletion = LeaseDeletion(self._caller.name, self._state.revision, tuple(keys))
-            self._lease_deletions.append(deletion)
+    def _record_lease_deletion(self, keys: Collection[bytes], changes: WriteSet) -> None:
+        author = self._caller.name
+        revision = self._state.revision
+        if deleted := tuple(key for key in keys if changes[key].value is None):
+            self._lease_deletions.append(LeaseDeletion(author, revision, deleted))
+        if len(deleted) < len(keys):
+            detached = tuple(key for key in keys if changes[key].value is not None)
+            self._lease_deletions.append(LeaseDeletion(author, revision, detached, True))
 
     def _write(self, changes: WriteSet) -> None:
         """Write the changes, if there are any, as one new revision."""
@@ -436,7 +442,9 @@ class Applier:
         record = self._state.leases.by_id.get(op.lease)
         if record is None:
             return 0
-        self._state.set_lease(op.lease, record.ttl_ms, record.owner, record.keeps_keys)
+        self._state.set_lease(
+            op.lease, record.ttl_ms, record.owner, self._state.keeps_keys(op.lease)
+        )
         return record.ttl_ms
 
     def _revoke(self, op: ops.LeaseRevoke) -> object:
@@ -507,7 +515,8 @@ class Applier:
             keeps_keys = lease in evaluator.leases_of_takes
             state.set_lease(lease, ttl_ms, lease_owner(self._caller), keeps_keys)
         self._write(evaluator.changes)
-        self._record_lease_deletion(evaluator.keys_of_revoked_leases)
+        if evaluator.keys_of_revoked_leases:
+            self._record_lease_deletion(evaluator.keys_of_revoked_leases, evaluator.changes)
         for lease in evaluator.revoked_leases:
             state.remove_lease(lease)
         return TxnResult(branch.succeeded, branch.results, state.revision, change_count)

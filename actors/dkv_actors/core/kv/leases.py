@@ -4,6 +4,8 @@ Leases are fully replicated. Grants and renewals go through the log, and a lease
 an EXPIRE entry is applied. Deadlines use cluster time, so all replicas agree on them. A leader
 change therefore neither resets a TTL nor loses a renewal.
 
+A lease that `take` has granted *keeps its keys*: its end empties and detaches them instead.
+
 A key is *orphaned* if its lease no longer exists. That happens only after a restore: the backup
 lacks the lease, or the lease had more keys than one entry can delete. EXPIRE entries delete such
 keys in batches.
@@ -18,13 +20,14 @@ them against the quota instead would let a leak stop all writes. Leases without 
 evicted, because their holders may be about to attach one.
 """
 
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Collection, Container, Iterator
 from itertools import islice
 from types import MappingProxyType
 
 from msgspec import Struct
 from msgspec.msgpack import Decoder, encode
+from msgspec.structs import replace
 
 from dkv._ids import INSECURE_PRINCIPAL
 from dkv._limits import MAX_LEASE_ID
@@ -38,6 +41,8 @@ from dkv_actors.core.messages.payloads import ANONYMOUS_CREDENTIALS, Caller, Cre
 MAX_EXPIRED_LEASES_PER_ENTRY = 1_024
 # The owner of a lease that was created anonymously, or imported from etcd, which records no owner.
 NO_OWNER = ""
+# Enough for the seconds between two polls of a backup agent, in about 5 MiB.
+MAX_REMEMBERED_LEASES = 16_384
 _ID_BITS = MAX_LEASE_ID.bit_length()
 
 
@@ -148,6 +153,9 @@ class Leases:
         records: Where the leases are stored.
         by_id: A read-only view of the leases.
         ids: The lease ids in ascending order.
+        recently_ended: The latest leases that kept their keys, and have ended. An incremental
+            backup needs them, because the history does not show what kind a lease was. This is
+            not stored, and may differ between replicas.
     """
 
     def __init__(self, records: Records) -> None:
@@ -157,6 +165,7 @@ class Leases:
             for lease, packed in records.of_kind(RecordKind.LEASE).items()
         }
         self.by_id = MappingProxyType(self._by_id)
+        self.recently_ended: OrderedDict[int, LeaseRecord] = OrderedDict()
         self._count_by_owner = Counter([record.owner for record in self._by_id.values()])
         self._short_count_by_owner = Counter(
             [record.owner for record in self._by_id.values() if is_short(record.ttl_ms)]
@@ -172,10 +181,11 @@ class Leases:
         """Index a lease that `records` has loaded since. Raises `ValueError` if it is malformed."""
         self._index(lease, _decode_record(packed))
 
-    def keeps_keys(self, lease: int) -> bool:
-        """Return whether a lease exists, and its end detaches its keys."""
-        record = self._by_id.get(lease)
-        return record is not None and record.keeps_keys
+    def make_ordinary(self) -> None:
+        """Make all existing leases delete their keys when they end."""
+        for lease in [lease for lease, record in self._by_id.items() if record.keeps_keys]:
+            self.set(lease, replace(self._by_id[lease], keeps_keys=False))
+        self.recently_ended.clear()
 
     def count_owned_by(self, owner: str) -> int:
         """Return the number of leases that a principal owns."""
@@ -237,6 +247,11 @@ class Leases:
         self._count(record, -1)
         self.ids.remove(lease)
         self.records.remove(RecordId(RecordKind.LEASE, lease))
+        self.recently_ended.pop(lease, None)
+        if record.keeps_keys:
+            self.recently_ended[lease] = record
+            if len(self.recently_ended) > MAX_REMEMBERED_LEASES:
+                self.recently_ended.popitem(last=False)
 
     def _count(self, record: LeaseRecord, change: int) -> None:
         owner = record.owner

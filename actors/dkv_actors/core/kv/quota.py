@@ -105,7 +105,7 @@ def _is_claim(state: State, txn: TxnBody, changes: WriteSet) -> bool:
         (is_conditional or is_contender(key, write.lease))
         and (
             state.leased_keys.count(write.lease) < MAX_CLAIM_LEASE_KEYS
-            or state.leases.keeps_keys(write.lease)
+            or state.keeps_keys(write.lease)
         )
         for key, write in changes.items()
         if write.lease and write.value is not None

@@ -12,6 +12,7 @@ from zlib import crc32
 
 from dkv._errors import Code, ExitCode, FatalError
 from dkv._limits import INT_MAX, KIB
+from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.results import LockQueueResult
 from dkv._protocol.schema import Operation
@@ -187,6 +188,11 @@ class State:
         return self.feature_level > BOOTSTRAP_LEVEL
 
     @property
+    def can_keep_keys(self) -> bool:
+        """Whether leases may keep their keys. A restore may bring such leases to any level."""
+        return not BOOTSTRAP_LEVEL < self.feature_level < ops.Take.kind.level
+
+    @property
     def is_revision_provisional(self) -> bool:
         """Whether this is a restored state whose revision has yet to jump."""
         return not self.is_bootstrapped and self.incarnation.gaps.is_lost(self.revision)
@@ -220,6 +226,11 @@ class State:
     def check_access(self, caller: Caller, op: Operation | TxnBody) -> Denial | None:
         """Return why the caller is denied an operation, or None if it is permitted."""
         return self.access.check(caller, op, self.may_use_lease)
+
+    def keeps_keys(self, lease: int) -> bool:
+        """Return whether a lease exists, and its end detaches its keys."""
+        record = self.leases.by_id.get(lease)
+        return record is not None and record.keeps_keys and self.can_keep_keys
 
     def may_use_lease(self, name: str, permissions: Permissions, lease: int) -> bool:
         """Return whether a writer other than an admin may renew, revoke or attach to a lease.
@@ -378,7 +389,12 @@ class State:
 
     def set_feature_level(self, level: int) -> None:
         """Change the feature level at which later operations are validated and executed."""
+        could_keep_keys = self.can_keep_keys
         self.validator = Validator(self.limits.requests, level)
+        # A member with dkv 1.4 ignores the flag of a restored lease, and erases it only when it
+        # renews the lease. So all members erase it again before it would have an effect.
+        if could_keep_keys != self.can_keep_keys:
+            self.leases.make_ordinary()
 
     def set_nonce(self, nonce: bytes) -> None:
         """Adopt the cluster's random nonce."""

@@ -6,15 +6,18 @@ that responds adds the keys and their values (`reads/taken_keys.py`).
 
 from collections.abc import Container, Iterator
 from heapq import merge
+from itertools import permutations
 
 from msgspec import Struct
 
 from dkv._errors import Code
-from dkv._limits import MAX_TAKE_BYTES, MAX_TXN_KEYS
+from dkv._limits import MAX_TAKE_BYTES, MAX_TXN_KEYS, MAX_TXN_TAKES
 from dkv._protocol import ops
 from dkv_actors.core.kv.key_index import value_size
 from dkv_actors.core.kv.response import OperationRejectedError
 from dkv_actors.core.kv.state import State
+
+_VISITED_KEY_US = 2
 
 
 class TakePlaceholder(Struct, frozen=True, array_like=True, gc=False):
@@ -44,6 +47,7 @@ class KeyChooser:
     def __init__(self, state: State, changed: Container[bytes]) -> None:
         self._state = state
         self._changed = changed
+        self._call_count = 0
         self._chosen_count = 0
         self._chosen_bytes = 0
         self._skipped_count = 0
@@ -52,12 +56,16 @@ class KeyChooser:
         """Return the names of the keys to mark, and `TakeResult.next`.
 
         Raises:
-            OperationRejectedError: The markers overlap the keys or the notes.
+            OperationRejectedError: Two of its prefixes overlap, or there are too many calls.
         """
         markers = op.markers
-        for prefix in filter(None, (*op.prefixes, op.notes)):
-            if prefix.startswith(markers) or markers.startswith(prefix):
+        for first, second in permutations(filter(None, (*op.prefixes, markers, op.notes)), 2):
+            if first.startswith(second):
                 raise OperationRejectedError(Code.INVALID)
+        # Each result may contain a long name, and must fit into the session's cache.
+        self._call_count += 1
+        if self._call_count > MAX_TXN_TAKES:
+            raise OperationRejectedError(Code.TXN_TOO_LARGE)
         leased = self._state.leased_keys.lease_by_key
         names: list[bytes] = []
         next_name = None
@@ -73,7 +81,7 @@ class KeyChooser:
             next_name = name
             break
         self._skipped_count += skipped_count
-        self._state.budget.charge(skipped_count + len(names))
+        self._state.budget.charge((skipped_count + len(names)) * _VISITED_KEY_US)
         return names, next_name
 
     def _list_names(self, prefix: bytes, start: bytes) -> Iterator[tuple[bytes, bytes]]:

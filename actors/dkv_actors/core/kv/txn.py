@@ -40,6 +40,7 @@ from dkv_actors.core.kv.entry_budget import ImplicitWrites
 from dkv_actors.core.kv.key_index import is_live, latest_id, mod_revision, unpack_latest
 from dkv_actors.core.kv.response import OperationRejectedError
 from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import OPERATION_US
 from dkv_actors.core.kv.take import KeyChooser, TakePlaceholder
 from dkv_actors.core.limits import MAX_TXN_READ_BYTES
 from dkv_actors.core.messages.payloads import Caller
@@ -69,7 +70,7 @@ WriteSet = dict[bytes, KeyWrite]
 
 def end_of_lease(state: State, lease: int) -> KeyWrite:
     """Return what the end of a lease does to each of its keys."""
-    return KeyWrite(b"") if state.leases.keeps_keys(lease) else KeyWrite(None, lease)
+    return KeyWrite(b"") if state.keeps_keys(lease) else KeyWrite(None, lease)
 
 
 class TxnEvaluator:
@@ -160,9 +161,18 @@ class TxnEvaluator:
             if self.changes[key].value is not None:
                 insort(self._put_keys, key)
         self._indexed_count = len(self.changes)
-        return _has_key_in(self._put_keys, start, end) or any(
-            key not in self.changes for key in self._scan_keys(start, end)
-        )
+        if _has_key_in(self._put_keys, start, end):
+            return True
+        self._state.budget.charge(OPERATION_US)
+        # Only the keys that the transaction has deleted count toward MAX_TXN_KEYS.
+        for key in self._state.keys.between(start, end, INT_MAX):
+            if key not in self.changes:
+                return True
+            self._state.budget.charge(1)
+            self._scanned_key_count += 1
+            if self._scanned_key_count > MAX_TXN_KEYS:
+                raise OperationRejectedError(Code.TXN_TOO_LARGE)
+        return False
 
     def _version(self, key: bytes) -> int:
         _version_id, _create_revision, version = unpack_latest(self._state.key_index[key])

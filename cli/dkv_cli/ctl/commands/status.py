@@ -18,6 +18,7 @@ from dkv_services.admin.monitoring.cluster_status import (
     settings_warnings,
     summarize_actors,
 )
+from dkv_services.admin.monitoring.feature_level import describe_feature_level
 from dkv_services.formatting.json_values import JsonObject
 from dkv_services.formatting.text import format_size
 
@@ -81,7 +82,8 @@ def status(global_options: GlobalOptions, actors: bool) -> None:
         )
     _warn_about_stale_endpoints(stale, reports)
     _warn_about_certificates(reports)
-    _print_feature_level_caps(rows)
+    for note in describe_feature_level(reports):
+        print_note(note)
     for warning in settings_warnings(reports):
         print_note(f"warning: {warning}")
     problems = [report.problem for report in reports if report.problem]
@@ -112,21 +114,6 @@ def _warn_about_certificates(reports: list[NodeReport]) -> None:
         print_note(
             "To renew certificates, run `dkvctl certs renew` on the machine that has the CA key "
             "(authority.key). See docs/certificates.md."
-        )
-
-
-def _print_feature_level_caps(rows: list[JsonObject]) -> None:
-    """List the nodes that run with --feature-level-max, which is harmless but easy to forget."""
-    level = max((row["feature_level"] or 0 for row in rows), default=0)
-    for max_level in sorted({row["feature_level_max"] for row in rows} - {None}):
-        names = ", ".join(row["node"] for row in rows if row["feature_level_max"] == max_level)
-        effect = (
-            "has no effect because the level cannot be lowered"
-            if level > max_level
-            else f"caps it at {max_level}"
-        )
-        print_note(
-            f"The cluster's feature level is {level}; --feature-level-max on {names} {effect}"
         )
 
 

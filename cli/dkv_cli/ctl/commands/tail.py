@@ -58,8 +58,9 @@ def tail(
     applied the write. Values are not shown.
 
     A write of several keys is shown with one of them, or with the start of its range. The keys of
-    an expired or revoked lease are shown as lease_delete. The table omits lease renewals and no-op
-    entries; use -o jsonl to include them. To follow keys and values, use `dkvctl watch`.
+    an expired or revoked lease are shown as lease_delete, and a queue's claims as lease_detach. The
+    table omits lease renewals and no-op entries; use -o jsonl to include them. To follow keys and
+    values, use `dkvctl watch`.
     """
     if global_options.output_format == "raw":
         raise click.UsageError(

@@ -65,6 +65,8 @@ class Uploader:
             changes.head.compact_revision,
             changes.leases,
             previous_write_ms=previous_write_ms,
+            feature_level=changes.head.feature_level,
+            keeping_leases=changes.keeping_leases,
         )
         return self._write(item, pack_segment(header, list(_split(changes.versions))))
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 from click.testing import CliRunner
 
+from dkv import lowlevel
 from dkv.client import Client, Denied, Do, If, RawPrefix
 from dkv.recipes import ScheduledTask, Semaphore, WorkQueue
 from dkv.testing import MemoryCluster
@@ -53,6 +54,10 @@ CALLS: dict[str, tuple[Callable[[Client], object], str]] = {
         "grant web --read b --write a/k; grant web --read c --raw-prefix",
     ),
     "copy": (lambda kv: kv.copy("a/", "own/"), "grant web --read a/"),
+    "take": (
+        lambda kv: kv.txn(then=[lowlevel.take(lowlevel.ops.Take(b"a/", b"b/", b"", 1, 9_000))]),
+        "grant web --write a/ --write b/",
+    ),
     "copy to": (lambda kv: kv.copy("own/", "a/"), "grant web --write a/"),
     "copy in txn": (
         lambda kv: kv.txn(then=[Do.copy(RawPrefix("a"), "b/")]),

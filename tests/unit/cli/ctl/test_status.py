@@ -1,10 +1,12 @@
-"""The rows that `dkvctl status --actors` builds from a node's status."""
+"""The rows that `dkvctl status --actors` builds, and the notes on the feature level."""
 
 import pytest
 
-from dkv._protocol.status import LogStatus, NodeStatus, ProcessStatus
-from dkv_cli.ctl.commands.status import _format_actor_cells, _print_feature_level_caps
-from dkv_services.admin.monitoring.cluster_status import summarize_actors
+from dkv._protocol.status import ConsensusStatus, LogStatus, NodeStatus, ProcessStatus
+from dkv._release import CURRENT_RELEASE, FIRST_VERSION_BY_LEVEL, MIN_SUPPORTED_LEVEL
+from dkv_cli.ctl.commands.status import _format_actor_cells
+from dkv_services.admin.monitoring.cluster_status import NodeReport, summarize_actors
+from dkv_services.admin.monitoring.feature_level import describe_feature_level
 
 COUNTERS = {"busy_us": 250_000, "turn_us_max": 1_500}
 
@@ -35,9 +37,35 @@ def test_cells_are_formatted_with_units() -> None:
     assert rows["state_machine"]["last_sync"] is None
 
 
-@pytest.mark.parametrize(("cap", "effect"), [(4, "caps it at 4"), (3, "has no effect")])
-def test_feature_level_cap_is_described(
-    cap: int, effect: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    _print_feature_level_caps([{"node": "n1", "feature_level": 4, "feature_level_max": cap}])
-    assert f"feature level is 4; --feature-level-max on n1 {effect}" in capsys.readouterr().err
+def report(
+    name: str, level: int, version: str = "2.0.0.dev0", cap: int | None = None
+) -> NodeReport:
+    status = NodeStatus(consensus=ConsensusStatus(feature_level=level, feature_level_max=cap))
+    return NodeReport(name, "", status, version=version)
+
+
+DOWN = NodeReport("n2", "", error="no response")
+
+
+@pytest.mark.parametrize(
+    ("level", "other", "reason"),
+    [
+        (6, report("n2", 6, cap=6), "--feature-level-max on n2 caps it at 6"),
+        (7, report("n2", 7, cap=6), "--feature-level-max on n2 has no effect"),
+        (6, report("n2", 6, "1.4.0"), "level 7 needs dkv 2.0 or later on n2"),
+        (6, NodeReport("n2", "", version="1.10.0"), "level 7 needs dkv 2.0 or later on n2"),
+        (6, DOWN, "it cannot rise until you start or remove n2"),
+    ],
+)
+def test_what_holds_the_feature_level_is_named(level: int, other: NodeReport, reason: str) -> None:
+    (note,) = describe_feature_level([report("n1", level), other])
+    assert note.startswith(f"The cluster's feature level is {level}; {reason}")
+
+
+def test_highest_feature_level_needs_no_note() -> None:
+    assert not describe_feature_level([report("n1", CURRENT_RELEASE.level), DOWN])
+
+
+def test_every_higher_level_has_a_first_version() -> None:
+    levels = range(MIN_SUPPORTED_LEVEL + 1, CURRENT_RELEASE.level + 1)
+    assert list(FIRST_VERSION_BY_LEVEL) == list(levels), "add it to dkv/_release.py"

@@ -19,6 +19,8 @@ _BYTES_THAT_ARE_NO_KEYS = {
     "suffix",  # It extends the operation's key, which has a scope.
     *("token", "cursor"),  # These select within the operation's range, which has a scope.
 }
+# These extend the operation's prefixes, which have scopes.
+_NAME_BOUNDS = {("take", "start"), ("take", "end")}
 # These scopes also cover a second argument. RANGE is declared on a range's start and covers its
 # `end`. SOURCE is declared on the prefix to copy, and covers the `move` flag, which deletes it.
 _COMPANION_ARGUMENTS = {Scope.RANGE: "end", Scope.SOURCE: "move"}
@@ -36,7 +38,8 @@ def find_undeclared(kind: OperationKind) -> list[str]:
         if argument.type is not bytes:
             is_declared = is_exempt or argument.scope is not None
         elif argument.scope is Scope.NOTHING:
-            is_declared = is_exempt or argument.name in _BYTES_THAT_ARE_NO_KEYS
+            is_bound = (kind.name, argument.name) in _NAME_BOUNDS
+            is_declared = is_exempt or is_bound or argument.name in _BYTES_THAT_ARE_NO_KEYS
         else:
             is_declared = argument.scope is not None
         if not is_declared:

@@ -3,8 +3,10 @@
 import inspect
 from random import Random
 
+import click
 import pytest
 
+from dkv import lowlevel
 from dkv._errors import Code
 from dkv._limits import RequestLimits
 from dkv._protocol import ops
@@ -31,12 +33,12 @@ TXN_OPERATIONS = {name: kind for name, kind in ops.OPERATIONS.items() if kind.tx
 
 def test_evaluator_has_every_target_and_operation() -> None:
     advice = "add the missing one to actors/dkv_actors/core/kv/txn.py"
-    assert {*evaluator._TARGET_READERS, "count"} == set(TARGETS), advice
+    assert {*evaluator._TARGET_READERS, "count", "present"} == set(TARGETS), advice
     classes = {TxnBody if name == "txn" else ops.CLASSES[name] for name in TXN_OPERATIONS}
     assert set(evaluator._HANDLERS) == classes, advice
 
 
-@pytest.mark.parametrize("target", TARGETS)
+@pytest.mark.parametrize("target", [target for target in TARGETS if target != "present"])
 def test_client_and_dkvctl_build_every_compare(target: str) -> None:
     assert hasattr(If, target), "add a method to `If` in dkv/client/_txn.py"
     assert target == "count" or hasattr(If.all("k"), target), "add it to `_AllKeys`"
@@ -49,10 +51,17 @@ def test_client_and_dkvctl_build_every_compare(target: str) -> None:
             assert compare.to_wire()[:4] == (target, name, operand, b"k")
 
 
+def test_only_lowlevel_builds_the_compare_present() -> None:
+    (compare,) = (lowlevel.if_present(b"k", is_prefix=True) == 1)._parts()
+    assert compare.to_wire() == ("present", "=", 1, b"k", b"l")
+    with pytest.raises(click.UsageError, match="unknown comparison"):
+        parse_compare(b"present(k) = 1")
+
+
 def test_client_builds_every_operation() -> None:
     missing = {name for name in TXN_OPERATIONS if not hasattr(Do, name)}
-    # Only the locks use `lock_queue`.
-    assert missing == {"lock_queue"}, "add a method to `Do` in dkv/client/_txn.py"
+    # Only the locks use `lock_queue`, and `dkv.lowlevel` has `take`.
+    assert missing == {"lock_queue", "take"}, "add a method to `Do` in dkv/client/_txn.py"
 
 
 def test_etcd_compares_map_to_parts_that_every_cluster_has() -> None:

@@ -121,7 +121,7 @@ def test_features_above_current_level_are_unsupported(monkeypatch: pytest.Monkey
             old_validator.parse(op)
         assert raised.value.code is Code.UNSUPPORTED
         assert new_validator.parse(op).kind.name == op[0]
-        assert "upgrade all members" in raised.value.message
+        assert "start all members" in raised.value.message
 
 
 def test_choice_above_current_level_is_unsupported(monkeypatch: pytest.MonkeyPatch) -> None:

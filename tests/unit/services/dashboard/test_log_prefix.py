@@ -8,7 +8,7 @@ from dkv._protocol.results import EntrySummary
 from dkv._protocol.schema import RawOp
 from dkv_services.dashboard.log_poller import _describe_entry
 from dkv_services.dashboard.recent_log import EntryFilter, EntryView
-from tests.support.protocol.requests import txn
+from tests.support.protocol.requests import take, txn
 from tests.support.simulator.world import World
 
 ELSEWHERE = ("put", b"x", b"")
@@ -60,6 +60,8 @@ def read_log(world: World, after: int, prefix: bytes) -> list[tuple[str, str, st
         (txn(ELSEWHERE, txn(("add", b"c/p0/k"))), "c/p0/k"),
         (txn(ELSEWHERE, txn(("copy", b"s/", b"c/"))), "c/"),
         (txn(ELSEWHERE, ("delete_range", b"", b"d")), ""),
+        (txn(take(markers=b"c/")), "c/"),
+        (txn(take(prefix=b"c/p0/")), None),
         (txn(ELSEWHERE, ("get", b"c/p0/k"), when=(("version", "=", 0, b"c/p0/k"),)), None),
     ],
 )
@@ -90,3 +92,14 @@ def test_keys_of_an_ended_lease_are_shown(revoke: RawOp | None) -> None:
         ("put", "c/later", "insecure", 5),
     ]
     assert read_log(world, after, b"b/") == []
+
+
+def test_detached_keys_are_listed_apart_from_deleted_ones() -> None:
+    world = start_node()
+    lock = ("lease_grant", 2, 9_000), ("put", b"m/lock", b"", None, 2)
+    for op in txn(("put", b"j/1", b""), *lock), txn(take()):
+        assert world.call_many("n1", op)[0].ok
+    after = world.nodes["n1"].state.applied_index
+    assert world.call_many("n1", txn(("lease_revoke", 1), ("lease_revoke", 2)))[0].ok
+    writes = [write[:2] for write in read_log(world, after, b"m/")]
+    assert writes == [("lease delete", "m/lock"), ("lease detach", "m/1")]

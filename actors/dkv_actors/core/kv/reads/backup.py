@@ -13,7 +13,7 @@ revision. A backup agent polls this every few seconds, so its cost depends only 
 from functools import lru_cache
 from hashlib import blake2b
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import asdict, astuple, replace
 
 from dkv._errors import Code
 from dkv._limits import KIB, MIB
@@ -26,6 +26,7 @@ from dkv._protocol.results import (
     LeaseGroup,
     SnapshotResult,
 )
+from dkv_actors.core.kv.leases import LeaseRecord
 from dkv_actors.core.kv.records import ACCESS_RECORD, TERMS_RECORD
 from dkv_actors.core.kv.response import pack_rejection, pack_response
 from dkv_actors.core.kv.state import State
@@ -118,6 +119,7 @@ def _read_changes(state: State, op: ops.Snapshot, since: int) -> bytes:
     access = state.records.get(ACCESS_RECORD)
     tag = access_rules_tag(access)
     history = state.keys.usage.history_after(last_id_in(since))
+    leases = _leases_used_by(state, versions)
     metadata = ChangesMetadata(
         cluster_id=state.incarnation.cluster_id,
         applied_index=state.applied_index,
@@ -125,12 +127,16 @@ def _read_changes(state: State, op: ops.Snapshot, since: int) -> bytes:
         compact_revision=state.compacted_revision,
         last_write_ms=_write_time_ms(state, state.revision),
         since_timestamp_ms=_write_time_ms(state, since),
-        leases=_leases_used_by(state, versions),
+        leases=[
+            BackupLease(lease, record.ttl_ms, record.owner) for lease, record in leases.items()
+        ],
         access_tag=tag,
         access=None if tag == op.access_tag else access,
         history_versions=history.versions,
         history_bytes=history.bytes,
         terms=state.records.get(TERMS_RECORD),
+        feature_level=state.feature_level,
+        keeping_leases=tuple(lease for lease, record in leases.items() if record.keeps_keys),
     )
     return _pack_part(state, state.revision, versions, metadata)
 
@@ -164,13 +170,13 @@ def _write_time_ms(state: State, revision: int) -> int:
     return versions[0].timestamp_ms if versions else 0
 
 
-def _leases_used_by(state: State, versions: list[Version]) -> list[BackupLease]:
+def _leases_used_by(state: State, versions: list[Version]) -> dict[int, LeaseRecord]:
     lease_ids = {version.lease for version in versions if version.value is not None}
-    return [
-        BackupLease(lease, record.ttl_ms, record.owner)
+    return {
+        lease: record
         for lease in sorted(lease_ids)
-        if (record := state.leases.by_id.get(lease))
-    ]
+        if (record := state.leases.by_id.get(lease) or state.leases.recently_ended.get(lease))
+    }
 
 
 def _pack_part(
@@ -184,9 +190,17 @@ def _pack_part(
     part = SnapshotResult(
         versions=[astuple(version) for version in versions],
         last_id=versions[-1].id if versions else 0,
-        metadata=metadata,
+        metadata=metadata and _to_wire(metadata),
     )
     return pack_response(revision, [part])
+
+
+def _to_wire(metadata: BackupMetadata | ChangesMetadata) -> dict[str, object]:
+    """Return the metadata's map. At feature level 6, it is that of dkv 1.4."""
+    fields = asdict(metadata)
+    if metadata.feature_level < ops.Take.kind.level:
+        del fields["feature_level"], fields["keeping_leases"]
+    return fields
 
 
 def backup_metadata(state: State) -> BackupMetadata:
@@ -198,6 +212,8 @@ def _add_leases(state: State, metadata: BackupMetadata) -> Steps[BackupMetadata]
     """Add the leases as they are at the first step. The client sorts them."""
     leases: dict[str, LeaseGroup] = {}
     unused_leases: dict[str, LeaseGroup] = {}
+    keeping_leases = []
+    can_keep_keys = state.can_keep_keys
     used_ids = state.leased_keys.copy_lease_ids()
     for count, (lease, record) in enumerate(state.leases.by_id.copy().items(), 1):
         groups = leases if lease in used_ids else unused_leases
@@ -206,10 +222,17 @@ def _add_leases(state: State, metadata: BackupMetadata) -> Steps[BackupMetadata]
             group = groups[record.owner] = LeaseGroup(record.owner, [], [])
         group.ids.append(lease)
         group.ttls_ms.append(record.ttl_ms)
+        if record.keeps_keys and can_keep_keys and lease in used_ids:
+            keeping_leases.append(lease)
         if not count % KEYS_PER_STEP:
             state.budget.charge(STEP_US)
             yield
-    return replace(metadata, leases=[*leases.values()], unused_leases=[*unused_leases.values()])
+    return replace(
+        metadata,
+        leases=[*leases.values()],
+        unused_leases=[*unused_leases.values()],
+        keeping_leases=tuple(sorted(keeping_leases)),
+    )
 
 
 def _metadata_without_leases(state: State) -> BackupMetadata:
@@ -226,4 +249,5 @@ def _metadata_without_leases(state: State) -> BackupMetadata:
         gaps=state.incarnation.gaps.ranges,
         leases=[],
         unused_leases=[],
+        feature_level=state.feature_level,
     )

@@ -2,7 +2,7 @@
 
 Buffering an entry only stores references. When a client requests the entry, it is decoded and each
 of its commands is summarized. Summaries never contain values. The keys that the end of a lease
-deletes are not in the entry, and get a summary of their own.
+deletes or detaches are not in the entry, and get a summary of their own.
 
 The log can contain malformed operations, so this module inspects operations in their raw form. An
 unknown operation name is replaced by a placeholder.
@@ -255,7 +255,8 @@ def _describe_ranges(name: str, ranges: list[KeyRange], value_bytes: int = 0) ->
 
 
 def _summarize_lease_deletion(deletion: LeaseDeletion) -> CommandSummary:
-    info = _describe_ranges("lease_delete", [(key, key + b"\0") for key in deletion.keys])
+    name = "lease_detach" if deletion.is_detached else "lease_delete"
+    info = _describe_ranges(name, [(key, key + b"\0") for key in deletion.keys])
     return CommandSummary(
         op=info.name,
         key=info.key,

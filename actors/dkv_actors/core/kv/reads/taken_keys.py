@@ -22,7 +22,8 @@ def read_taken(
     """Complete the result of a `take` that was applied at `revision`.
 
     Raises:
-        InvalidRequestError: The state before that revision has been compacted.
+        InvalidRequestError: The state before that revision has been compacted, or the placeholder
+            belongs to another operation.
     """
     items = []
     if taken.count:
@@ -41,6 +42,9 @@ def read_taken(
             key = prefixes[0] + name
             if key not in values:
                 key = prefixes[-1] + name
+            if key not in values or not marker.key.startswith(op.markers):
+                # The cached response is that of another transaction with the same hash.
+                raise InvalidRequestError(Code.SEQUENCE_REUSED, "sequence number was already used")
             note = values.get(op.notes + name) if op.notes else None
             items.append(TakenKey(key, values[key], note, was_abandoned=marker.version > 1))
     return TakeResult(items, taken.next, taken.ttl_ms, taken.timestamp_ms)
