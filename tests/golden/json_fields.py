@@ -25,6 +25,7 @@ from click.testing import CliRunner
 from dkv._protocol import ops
 from dkv._schedule_record import Attempt, Record
 from dkv.client import Do
+from dkv.recipes import ScheduledTask
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from dkv_services.backup import forks
@@ -165,6 +166,7 @@ def describe_json_fields(directory: Path) -> Iterator[str]:
         denial = _run_dkvctl(directory, environment, "access test app get a -o json", Exit.FAILED)
         yield from describe_fields(json.loads(denial), "access test ")
         yield from _describe_failed_job(directory, environment)
+        yield from _describe_controlled_job(cluster, directory, environment)
         yield from _describe_damaged_backup(directory, environment)
         cluster.stop()
         for name in cluster.names:
@@ -195,6 +197,17 @@ def _describe_failed_job(directory: Path, environment: dict[str, str]) -> Iterat
     run(f"put job '{msgspec.json.encode(record).decode()}'")
     for command, code in (("schedule list", Exit.OK), ("schedule check", Exit.UNHEALTHY)):
         yield from describe_fields(json.loads(run(f"{command} job -o json", code)), f"{command} ")
+
+
+def _describe_controlled_job(
+    cluster: Cluster, directory: Path, environment: dict[str, str]
+) -> Iterator[str]:
+    commands = {"run": "", "pause": "--for 1h", "list": "", "check": "", "resume": ""}
+    with cluster.client() as kv, ScheduledTask(kv, "controlled", bool, every=1e9):
+        for command, options in commands.items():
+            line = f"schedule {command} controlled {options} -o json"
+            output = json.loads(_run_dkvctl(directory, environment, line))
+            yield from describe_fields(output, f"schedule {command} ")
 
 
 def _describe_damaged_backup(directory: Path, environment: dict[str, str]) -> Iterator[str]:

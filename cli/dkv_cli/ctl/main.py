@@ -170,7 +170,11 @@ COMMANDS_BY_SECTION: dict[str, tuple[click.Command, ...]] = {
         LazyCommand(
             "cron", "Run a command on a schedule, on one host.", "dkv_cli.ctl.commands.cron"
         ),
-        LazyCommand("schedule", "List and check scheduled jobs.", "dkv_cli.ctl.commands.schedule"),
+        LazyCommand(
+            "schedule",
+            "List, check, pause and trigger scheduled jobs.",
+            "dkv_cli.ctl.commands.schedule",
+        ),
         LazyCommand("queue", "Inspect and operate work queues.", "dkv_cli.ctl.commands.queue"),
         LazyCommand("lease", "Grant, renew, revoke and show leases.", "dkv_cli.ctl.commands.lease"),
     ),

@@ -6,35 +6,38 @@ and the conditions of the task's writes keep it safe.
 
 import asyncio
 import math
-from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 
-from dkv import lowlevel
+from dkv import _timers, lowlevel
 from dkv.client import AsyncClient, Compacted, Event, RequestError
 from dkv.recipes._base import AsyncBackgroundRecipe, RetryPause, to_text
 from dkv.recipes._scheduled_task.keys import CONTROLS, RUN_LOCK, START_LOCK
 
 
 class TaskChanges:
-    """The latest revisions at which the locks or controls of one task are known to have changed."""
+    """The latest revisions at which the keys of one task are known to have changed."""
 
     def __init__(self, kv: AsyncClient) -> None:
         self._kv = kv
-        self._wake: Callable[[], object] = lambda: None
         self.reset()
 
     def reset(self) -> None:
         """Forget the changes so far. Call this before each read, which will see them."""
         self._revision = 0.0
         self._control_revision = 0.0
+        self._changed = asyncio.Event()  # A task may be restarted in another event loop.
 
     def note(self, revision: float, *, is_control: bool) -> None:
         """Record a change of a lock, or else of a pause or request."""
         self._revision = max(self._revision, revision)
         if is_control:
             self._control_revision = max(self._control_revision, revision)
-        self._wake()
+        self._changed.set()
+
+    def note_record(self, revision: int) -> None:
+        """Record a change of the record. It wakes nobody, as its writer still holds a lock."""
+        self._revision = max(self._revision, revision)
 
     def has_changed_since(self, revision: int) -> bool:
         """Return whether a read at this revision is known to be outdated."""
@@ -43,20 +46,21 @@ class TaskChanges:
     async def wait_for_change(self, revision: int) -> None:
         """Wait until a lock, pause or request has changed after `revision`."""
         while not self.has_changed_since(revision):
-            changed = asyncio.Event()
-            self._wake = changed.set
-            await changed.wait()
+            await self._wait(None)
 
     async def sleep_until(self, end: datetime | None, revision: int) -> None:
         """Wait for a time, if any, or until a pause or request has changed after `revision`."""
         end_s = end.timestamp() if end else math.inf
-        while self._control_revision <= revision and lowlevel.wall_time(self._kv) < end_s:
-            sleep = asyncio.create_task(lowlevel.sleep_until(self._kv, end_s))
-            self._wake = sleep.cancel
-            try:
-                await asyncio.wait([sleep])
-            finally:
-                sleep.cancel()
+        while self._control_revision <= revision:
+            if not (seconds := lowlevel.sleep_step(self._kv, end_s)):
+                return
+            await self._wait(seconds)
+
+    async def _wait(self, timeout: float | None) -> None:
+        self._changed.clear()
+        with suppress(TimeoutError):
+            async with _timers.timeout(timeout):
+                await self._changed.wait()
 
 
 class ChangeFeed(AsyncBackgroundRecipe):
@@ -104,3 +108,5 @@ class ChangeFeed(AsyncBackgroundRecipe):
         is_control = part + b"/" == CONTROLS
         if (is_control or part in (RUN_LOCK, START_LOCK)) and (changes := self._tasks.get(name)):
             changes.note(event.mod_revision, is_control=is_control)
+        elif changes := self._tasks.get(event.key):
+            changes.note_record(event.mod_revision)

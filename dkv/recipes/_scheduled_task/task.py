@@ -191,7 +191,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         self._presence = presence
 
     def _share_feed(self, feed: ChangeFeed) -> None:
-        """Rely on a feed that the caller runs, instead of on a watch for this task alone."""
+        """Rely on the caller's feed, which must also cover the record, and run no own one."""
         self._own_feed = None
         self._changes = feed.subscribe(self._prefix[:-1])
 
@@ -276,7 +276,14 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         if wake_time is None or now < wake_time:
             self._pause.record_success()
             await self._changes.sleep_until(wake_time, stored.store_revision)
-            return
+            # A shared feed also covers the record, which spares a burst a read for each task.
+            if self._own_feed or self._changes.has_changed_since(stored.store_revision):
+                return
+            self._checked_at = self._now()
+        await self._run_when_free(stored, record)
+
+    async def _run_when_free(self, stored: StoredRecord, record: Record) -> None:
+        """Try to take a turn, or else wait until the lock's holder has finished."""
         if stored.holder:
             await self._wait_for_holder(stored.holder, stored)
             return

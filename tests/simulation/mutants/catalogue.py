@@ -46,11 +46,13 @@ from tests.simulation.mutants.production import PRODUCTION
 from tests.simulation.mutants.progress import PROGRESS
 from tests.simulation.mutants.purging import PURGING
 from tests.simulation.mutants.pushes import PUSHES
+from tests.simulation.mutants.queue_options import QUEUE_OPTIONS
 from tests.simulation.mutants.read_cache import READ_CACHE
 from tests.simulation.mutants.recipes import RECIPES
 from tests.simulation.mutants.recreated_cluster import RECREATED_CLUSTER
 from tests.simulation.mutants.restore import RESTORE
 from tests.simulation.mutants.rollback import ROLLBACK
+from tests.simulation.mutants.schedule_controls import SCHEDULE_CONTROLS
 from tests.simulation.mutants.scheduled_task import SCHEDULED_TASK
 from tests.simulation.mutants.silent_leader import SILENT_LEADER
 from tests.simulation.mutants.space import SPACE
@@ -985,8 +987,10 @@ CATALOGUE = (
     *PROGRESS,
     *RECIPES,
     *SCHEDULED_TASK,
+    *SCHEDULE_CONTROLS,
     *DEPLOYMENTS,
     *BUSY_QUEUE,
+    *QUEUE_OPTIONS,
     *BACKUP,
 )
 

@@ -5,6 +5,7 @@ from dkv._schedule_record import Record
 from dkv.recipes import AsyncScheduledTask
 from dkv.recipes._scheduled_task.planner import Planner
 from dkv.recipes._scheduled_task.record import RecordStore
+from dkv.recipes._scheduled_task.task_log import TaskLog
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.recipes import schedule_scenarios as scenarios
 from tests.simulation.recipes.cancellation import cancel_clients
@@ -17,7 +18,7 @@ SCHEDULED_TASK = (
         "schedule_stops_in_an_outage",
         "A task stops when its requests time out.",
         FaultTest(ScheduledTaskWorkload, kill_leaders),
-        (Edit(AsyncScheduledTask, "_run", "not self._is_ready", "True"),),
+        (Edit(AsyncScheduledTask, "_follow_schedule", "not self._is_ready", "True"),),
     ),
     Mutant(
         "run_ignores_its_ttl",
@@ -29,7 +30,7 @@ SCHEDULED_TASK = (
         "skipped_runs_are_not_recorded",
         "Missed runs disappear without a trace.",
         FaultTest(ScheduledTaskWorkload, pause_clients),
-        (Edit(Planner, "advance", "due > first_missed", "False"),),
+        (Edit(Planner, "_claim_scheduled_run", "due > first_missed", "False"),),
     ),
     Mutant(
         "close_abandons_its_run",
@@ -41,7 +42,7 @@ SCHEDULED_TASK = (
         "claim_ignores_a_newer_record",
         "A slow replica repeats a run that has just finished.",
         scenarios.racing_replicas_start_one_run_and_then_idle,
-        (Edit(RecordStore, "write", "[is_unchanged, *conditions]", "conditions"),),
+        (Edit(RecordStore, "write", "[*is_unchanged, *conditions]", "conditions"),),
     ),
     Mutant(
         "uncertain_claim_is_kept",
@@ -89,13 +90,20 @@ SCHEDULED_TASK = (
         "all_missed_runs_are_made_up",
         "A task works through its whole backlog.",
         scenarios.only_the_latest_run_of_a_year_is_made_up,
-        (Edit(Planner, "advance", "self.schedule.latest(first_missed, now)", "first_missed"),),
+        (
+            Edit(
+                Planner,
+                "_claim_scheduled_run",
+                "self.schedule.latest(first_missed, now)",
+                "first_missed",
+            ),
+        ),
     ),
     Mutant(
         "max_delay_is_ignored",
         "A run starts too late.",
         scenarios.run_beyond_max_delay_is_skipped,
-        (Edit(Planner, "advance", "self.max_delay_s", "1e9"),),
+        (Edit(Planner, "_claim_scheduled_run", "self.max_delay_s", "1e9"),),
     ),
     Mutant(
         "record_quotes_the_exception",
@@ -107,13 +115,13 @@ SCHEDULED_TASK = (
         "retry_delay_is_ignored",
         "A failed run is retried at once.",
         scenarios.failed_run_is_retried_up_to_max_attempts,
-        (Edit(Planner, "wake_time", "seconds=self.retry_delay_s", "seconds=0"),),
+        (Edit(Planner, "_next_start", "seconds=self.retry_delay_s", "seconds=0"),),
     ),
     Mutant(
         "retry_displaces_the_next_run",
         "Retries continue when the next run is due.",
         scenarios.retries_end_when_the_next_run_is_due,
-        (Edit(Planner, "advance", "now < record.next_due", "True"),),
+        (Edit(Planner, "_claim_scheduled_run", "now < record.next_due", "True"),),
     ),
     Mutant(
         "claim_hides_a_failure",
@@ -137,19 +145,26 @@ SCHEDULED_TASK = (
         "wait_for_the_slot_is_a_delay",
         "A run is skipped because other tasks were due at the same time.",
         scenarios.wait_for_the_slot_does_not_count_as_a_delay,
-        (Edit(Planner, "advance", "now - waited", "now"),),
+        (Edit(Planner, "_claim_scheduled_run", "now - waited", "now"),),
     ),
     Mutant(
         "slot_waits_for_another_replica",
         "Another replica's hung run stops all tasks of this one.",
         scenarios.slot_is_held_only_for_the_claim_and_the_function,
-        (Edit(AsyncScheduledTask, "_compete", "self._held_slot.close()", "pass"),),
+        (
+            Edit(
+                AsyncScheduledTask,
+                "_run_when_free",
+                "if stored.holder:",
+                "if stored.holder and not await self._take_slot(record):",
+            ),
+        ),
     ),
     Mutant(
         "slot_waits_for_the_outcome",
         "An outcome that cannot be recorded stops the other tasks.",
         scenarios.slot_is_held_only_for_the_claim_and_the_function,
-        (Edit(AsyncScheduledTask, "_attempt", "self._held_slot.close()", "pass"),),
+        (Edit(AsyncScheduledTask, "_attempt", "self._leave_slot()", "pass"),),
     ),
     Mutant(
         "failing_task_takes_the_healthy_slot",
@@ -197,7 +212,7 @@ SCHEDULED_TASK = (
         "late_outcome_overwrites_a_claim",
         "A replica records its outcome over a later attempt.",
         scenarios.lost_lease_stops_the_function_and_spares_the_retry,
-        (Edit(RecordStore, "finish", "record.last_run.has_same_claim(attempt)", "True"),),
+        (Edit(RecordStore, "finish", "recorded.has_same_claim(attempt)", "True"),),
     ),
     Mutant(
         "outcome_is_tried_once",
@@ -215,19 +230,19 @@ SCHEDULED_TASK = (
         "start_waits_for_a_run",
         "A changed schedule cannot start during a long run.",
         scenarios.next_run_waits_for_a_long_one_but_a_start_does_not,
-        (Edit(AsyncScheduledTask, "_step", "START_LOCK", "RUN_LOCK"),),
+        (Edit(AsyncScheduledTask, "_start_turn", "START_LOCK", "RUN_LOCK"),),
     ),
     Mutant(
         "hung_run_warns_once",
         "A schedule stops after a single warning.",
         scenarios.hung_run_is_reported_once_a_minute,
-        (Edit(AsyncScheduledTask, "_warn_if_overdue", "_WARNING_INTERVAL_S", "1e6"),),
+        (Edit(TaskLog, "warn_if_overdue", "_WARNING_INTERVAL_S", "1e6"),),
     ),
     Mutant(
         "rival_schedule_is_forgotten",
         "Replicas disagree for good, without a warning.",
         scenarios.replicas_that_keep_disagreeing_name_both_schedules,
-        (Edit(AsyncScheduledTask, "_step", "self._warn_of_rival_schedule(record)", "pass"),),
+        (Edit(AsyncScheduledTask, "_step", "self._log.warn_of_rival_schedule(record)", "pass"),),
     ),
     Mutant(
         "changed_schedule_is_backdated",
@@ -272,9 +287,9 @@ SCHEDULED_TASK = (
         scenarios.clock_that_steps_under_the_lock_claims_nothing,
         (
             Edit(
-                AsyncScheduledTask,
-                "_advance",
-                "now < self._planner.wake_time(record, now)",
+                Planner,
+                "advance",
+                "now < self._next_start(record, now)",
                 "False",
             ),
         ),
@@ -283,7 +298,7 @@ SCHEDULED_TASK = (
         "wait_ignores_a_suspend",
         "A run is late by as long as its host has slept.",
         scenarios.wait_follows_the_wall_clock,
-        (Edit(lowlevel, "sleep_until", "min(seconds, clock.max_sleep_s)", "seconds"),),
+        (Edit(lowlevel, "sleep_step", "clock.max_sleep_s", "1e9"),),
     ),
     Mutant(
         "damaged_record_is_overwritten",

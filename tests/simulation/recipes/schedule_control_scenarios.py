@@ -151,6 +151,7 @@ def triggered_run_works_during_a_pause_and_ends_an_alarm(fleet: Fleet) -> None:
     fleet.run_to(25)
     _request(fleet)
     fleet.run_to(25.5)
+    assert len(fleet.starts) == 2
     assert fleet.records[-1]["previous_failure"]["outcome"] == "failed"
     fleet.run_to(45)
     assert [round(start.at) for start in fleet.starts] == [10, 25]
@@ -241,6 +242,15 @@ def triggered_run_that_is_given_back_starts_on_another_replica(fleet: Fleet) -> 
 
 
 @SCENARIOS.add
+def request_that_outlives_its_requester_gets_one_run(fleet: Fleet) -> None:
+    fleet.deploy()
+    _run_to_triggered_claim(fleet)
+    fleet.admin.kill()
+    fleet.run_to(9)
+    assert len(fleet.starts) == 1
+
+
+@SCENARIOS.add
 def death_in_a_triggered_run_is_recorded_and_not_retried(fleet: Fleet) -> None:
     for _ in range(2):
         fleet.deploy(max_attempts=3)
@@ -294,6 +304,18 @@ def burst_takes_little_more_than_one_log_entry_a_run(fleet: Fleet) -> None:
     fleet.run_to(15)
     assert sorted(sends) == sorted(_ENTRIES)
     assert log.last.index - first_index < 1.5 * len(_ENTRIES)
+    assert _count_locks(fleet) < 1.5 * len(_ENTRIES)
+
+
+@SCENARIOS.add
+def slower_beat_leaves_alone_what_the_other_has_sent(fleet: Fleet) -> None:
+    sends: list[str] = []
+    _start_beat(fleet, sends)
+    slower = _start_beat(fleet, sends)
+    fleet.run_to(9)
+    slower.engine.reply_us += 100 * MS
+    fleet.run_to(15)
+    assert sorted(sends) == sorted(_ENTRIES)
     assert _count_locks(fleet) < 1.5 * len(_ENTRIES)
 
 

@@ -49,7 +49,7 @@ def claim_with_a_lost_response_is_given_back(fleet: Fleet) -> None:
 def claim_that_arrives_after_its_timeout_fails(fleet: Fleet) -> None:
     replica = fleet.deploy()
     replica.kv.timeout = 0.5
-    fleet.delay_claim(replica, until=10.85)
+    fleet.delay_claim(replica, until=11.05)
     fleet.run_to(10.5)
     replica.engine.reply_us = 200 * MS  # The claim arrives just after the read that looks for it.
     fleet.run_to(18)
@@ -88,6 +88,9 @@ def claim_is_given_back_at_close_and_can_be_skipped(fleet: Fleet) -> None:
     assert (fleet.runs, fleet.skipped) == ([], [10, 10])
     assert fleet.log.count("skips the runs") == 1
     assert fleet.outcomes == ["running", "released", "released"]
+    change_count = len(fleet.world.all_versions)
+    fleet.run_to(16)
+    assert len(fleet.world.all_versions) == change_count
 
 
 @SCENARIOS.add

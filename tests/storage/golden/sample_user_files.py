@@ -103,6 +103,22 @@ def record_schedules(output: Path) -> None:
     (output / "schedules.json").write_text(json.dumps(records, indent=1) + "\n")
 
 
+def record_schedule_controls(output: Path) -> None:
+    """Record the keys of tasks with an ended, a timed and an endless pause, and a triggered run."""
+    with node("--insecure") as endpoint, connect(endpoint) as kv:
+        with recipes.ScheduledTask(kv, "jobs/timed", bool, every=DAY_S):
+            control = recipes.ScheduleControl(kv, "jobs/timed")
+            control.pause(3_650 * DAY_S)
+            control.run()
+            wait_for(lambda: '"succeeded"' in kv.get("jobs/timed").text)
+        for name in ("jobs/endless", "jobs/resumed"):
+            with recipes.ScheduledTask(kv, name, bool, every=DAY_S):
+                recipes.ScheduleControl(kv, name).pause()
+        recipes.ScheduleControl(kv, "jobs/resumed").resume()
+        keys = {item.key.decode(): item.text for item in kv.list("jobs/")}
+    (output / "schedule_controls.json").write_text(json.dumps(keys, indent=1) + "\n")
+
+
 @contextmanager
 def node(security: str) -> Iterator[str]:
     """Run a node with the directory `data`, and yield its endpoint."""
@@ -141,7 +157,12 @@ def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
     return member
 
 
-PARTS = {"credentials": record_credentials, "queue": record_queue, "schedules": record_schedules}
+PARTS = {
+    "credentials": record_credentials,
+    "queue": record_queue,
+    "schedules": record_schedules,
+    "schedule_controls": record_schedule_controls,
+}
 
 if __name__ == "__main__":
     directory = Path(sys.argv[1]).absolute()

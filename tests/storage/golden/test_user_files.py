@@ -149,3 +149,18 @@ def test_task_resumes_from_its_record(sample):
             [job] = list_jobs(kv, b"jobs/")
     # A task without a record would have skipped nothing.
     assert job.record.skipped.first == datetime.fromisoformat(json.loads(record)["next_due"])
+
+
+@samples("schedule_controls.json")
+def test_pauses_and_triggered_runs_are_read_whole(sample):
+    keys = json.loads(sample.read_text())
+    with MemoryCluster() as cluster:
+        kv = cluster.client()
+        for key, value in keys.items():
+            kv.put(key, value)
+        endless, resumed, timed = list_jobs(kv, b"jobs/")
+    assert endless.last_pause.until is None
+    assert not resumed.active_pause(timed.last_pause.until)
+    assert timed.active_pause(resumed.last_pause.until)
+    assert (timed.outcome, timed.latest_attempt.requested_by) == ("succeeded", "insecure")
+    assert msgspec.to_builtins(timed.record) == json.loads(keys["jobs/timed"])

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from datetime import datetime
 from pathlib import Path
 from signal import SIGINT, SIGTERM
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 import pytest
 
 from dkv.client import Client
+from dkv.recipes import ScheduleControl
 from dkv.testing import MemoryCluster
 from dkv_cli.exit_codes import Exit
 from tests.support.host.platforms import linux_only
@@ -77,6 +79,16 @@ def test_shutdown_holds_the_lock_until_the_last_process_is_gone(
     assert reason in cron.finish(Exit.OK)
     assert read_last_run(kv)["outcome"] == "failed"
     assert [*kv.leases()] == []
+
+
+def test_paused_job_runs_only_on_request(start: Start, kv: Client) -> None:
+    control = ScheduleControl(kv, "job")
+    control.pause()
+    cron = start(CRON, "echo $DKV_RUN_DUE")
+    due = control.run().due
+    assert datetime.fromisoformat(cron.read_line()) == due
+    cron.finish(Exit.OK, SIGINT)
+    assert "last_run" not in kv.get("job").json()
 
 
 def test_lost_lock_kills_the_command_and_fails_the_attempt(start: Start, kv: Client) -> None:

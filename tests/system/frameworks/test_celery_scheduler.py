@@ -8,11 +8,12 @@ from contextlib import ExitStack
 from copy import copy
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, create_autospec
 
 import pytest
 
-from dkv import Client, DkvError, Misconfigured
+from dkv import AsyncClient, Client, DkvError, Misconfigured
+from dkv.recipes import ScheduleControl
 from dkv.testing import MemoryCluster
 from tests.support.client.falsy_error import FalsyError
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
@@ -127,6 +128,23 @@ def test_each_application_sends_its_entry_once(
     for beat in beats:
         beat.close()
     assert [beat.send_task.call_count for beat in beats] in ([1, 0, 1], [0, 1, 1])
+
+
+def test_entries_are_paused_and_triggered_through_one_watch(
+    start_beat: StartBeat, kv: Client, memory: MemoryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    watch = create_autospec(AsyncClient.watch, side_effect=AsyncClient.watch)
+    monkeypatch.setattr(AsyncClient, "watch", watch)
+    beat = start_beat({"orders": DAY, "report": DAY})
+    wait_for_record(kv, "shop/orders")
+    control = ScheduleControl(kv, "shop/orders")
+    control.pause()
+    memory.advance(DAY)
+    wait_for_record(kv, "shop/report", "succeeded")
+    control.run()
+    assert "last_run" not in wait_for_record(kv, "shop/orders", "succeeded")
+    assert [call.args[0] for call in beat.send_task.call_args_list] == ["report", "orders"]
+    assert {call.kwargs["prefix"] for call in watch.call_args_list} - {None} == {b"shop/"}
 
 
 def test_starting_deadline_applies_only_to_crontabs(

@@ -181,6 +181,9 @@ def test_django_command_makes_up_a_missed_run_once(project: Project, kv: Client)
     miss_runs(kv, "jobs/invoices", "0 4 * * * (Europe/Berlin)")
     replicas = [project.start(project.block("dkvctl cron")) for _ in range(3)]
     eventually(lambda: last_run(kv, "jobs/invoices").get("outcome") == "succeeded", "the run ends")
+    assert "paused jobs/invoices until" in project.run(project.block("schedule pause"))
+    assert "started jobs/invoices on" in project.run(project.block("schedule run"))
+    eventually(lambda: "finished_at" in kv.get("jobs/invoices").json()["triggered_run"], "it ends")
     terminate(replicas)
     days = find_all(r"invoices of (\S+) 04:00:00", replicas)
     assert len(days) == len(set(days)) > 0

@@ -9,11 +9,12 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
+from dkv._pause import Pause, encode_pause
 from dkv.recipes import ScheduledRun, ScheduledTask
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
-from tests.support.waiting import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
 def at(minutes: float) -> str:
@@ -45,6 +46,10 @@ class Jobs:
         if skipped:
             record["skipped"] = {"first": times[skipped], "last": times[skipped]}
         self.kv.put(name, json.dumps(record))
+
+    def pause(self, since: float, until: float | None = None, name: str = "job") -> None:
+        times = [datetime.fromisoformat(at(each)) for each in (since, until) if each is not None]
+        self.kv.put(f"{name}/.control/pause-0000000001", encode_pause(Pause(*times)))
 
     def run(self, line: str) -> Result:
         return CliRunner().invoke(cli, f"{self.options} schedule {line}", catch_exceptions=False)
@@ -174,7 +179,92 @@ def test_list_passes_over_other_keys(jobs: Jobs) -> None:
     ]
 
 
-@pytest.mark.parametrize("command", ["list", "check"])
+@pytest.mark.parametrize(
+    ("since", "until", "problems"),
+    [
+        (-2_000, 10, []),
+        (-1_400, None, []),
+        (-1_441, None, ["paused"]),
+        (-2_000, -1, ["failed"]),
+        (-2_000, -6, ["failed", "overdue"]),
+    ],
+)
+def test_check_with_a_pause(
+    jobs: Jobs, since: float, until: float | None, problems: list[str]
+) -> None:
+    jobs.store(outcome="failed", next_due=-60)
+    jobs.pause(since, until)
+    assert jobs.problems() == problems
+
+
+def test_run_that_a_pause_has_left_out_is_not_overdue(jobs: Jobs) -> None:
+    jobs.store(outcome="released", due=-9_001)
+    assert jobs.problems() == []
+
+
+def test_pause_shows_its_author_and_its_end_until_it_is_resumed(jobs: Jobs) -> None:
+    jobs.store()
+    jobs.store("job2")
+    assert jobs.run("pause job").stdout == "paused job until it is resumed\n"
+    assert "paused by insecure, no end" in jobs.run("list job").stdout
+    timed = json.loads(jobs.run("pause job --for 12h -o json").stdout)
+    assert "paused by insecure, ends in 12h" in jobs.run("list job").stdout
+    job, other = json.loads(jobs.run("list job -o json").stdout)
+    assert ({"name": "job"} | job["pause"], job["next_due_at_ms"]) == (timed, None)
+    assert other["pause"] is None
+    assert not list(jobs.kv.leases())
+    assert jobs.run("resume job").stdout == "resumed job\n"
+    assert jobs.run("resume job").stdout == "job was not paused\n"
+    assert "paused" not in jobs.run("list job").stdout
+
+
+def test_pause_keeps_its_end_through_an_import(jobs: Jobs) -> None:
+    jobs.store("jobs/a")
+    pause = json.loads(jobs.run("pause jobs/a --for 12h -o json").stdout)
+    assert CliRunner().invoke(cli, f"{jobs.options} export jobs.jsonl").exit_code == Exit.OK
+    with MemoryCluster() as cluster:
+        cluster.advance(3_600)
+        other = Jobs(cluster)
+        assert CliRunner().invoke(cli, f"{other.options} import jobs.jsonl").exit_code == Exit.OK
+        (job,) = json.loads(other.run("list jobs/ -o json").stdout)
+    assert job["pause"]["until_ms"] == pause["until_ms"]
+
+
+def test_triggered_run_is_recorded_and_checked(jobs: Jobs) -> None:
+    errors = [TimeoutError()]
+
+    def work(_run: ScheduledRun) -> None:
+        if errors:
+            raise errors.pop()
+
+    with ScheduledTask(jobs.kv, "job", work, every=1e9, ttl=600):
+        for outcome, problems in ("failed", ["failed"]), ("succeeded", []):
+            assert jobs.run("run job").stdout.startswith("started job on ")
+            cell = f"  {outcome} (run by insecure)"
+            wait_until(lambda cell=cell: cell in jobs.run("list job").stdout, "the run has ended")
+            assert jobs.problems() == problems
+    (job,) = json.loads(jobs.run("list job -o json").stdout)
+    assert job["last_run"]["requested_by"] == "insecure"
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "message"),
+    [
+        ("pause typo", Exit.NOT_FOUND, "there is no scheduled task 'typo'"),
+        ("resume typo", Exit.NOT_FOUND, "there is no scheduled task 'typo'"),
+        ("run typo", Exit.NOT_FOUND, "there is no scheduled task 'typo'"),
+        ("pause job --for 0", Exit.USAGE, "duration"),
+        ("run job --timeout 0", Exit.FAILED, "withdrawn; check that a replica is up"),
+    ],
+)
+def test_failure_names_its_cause(jobs: Jobs, line: str, code: Exit, message: str) -> None:
+    jobs.store()
+    result = jobs.run(line)
+    assert result.exit_code == code
+    assert message in result.stderr
+
+
+@pytest.mark.parametrize("command", ["list", "check", "pause", "resume", "run"])
 def test_outage_keeps_its_exit_code(command: str) -> None:
     line = f"--endpoint 127.0.0.1:1 --insecure --timeout 50ms schedule {command} job"
     assert CliRunner().invoke(cli, line).exit_code == Exit.UNAVAILABLE
