@@ -2,7 +2,7 @@
 
 The new cluster's id includes a random restore id, so members of other clusters never talk to it.
 The restored log starts after the backup's last entry, as if it had been compacted. The other
-members start empty, and therefore receive the state as a snapshot (docs/decisions/restore.md).
+members start empty, and therefore receive the state as a snapshot (docs/decisions/backup.md).
 
 The state is restored as follows:
 
