@@ -54,7 +54,11 @@ SCHEDULED_TASK = (
         "late_claim_is_not_fenced",
         "A claim arrives after its replica has looked for it.",
         scenarios.claim_that_arrives_after_its_timeout_fails,
-        (Edit(RecordStore, "finish", "stored.mod_revision != before_claim.mod_revision", "True"),),
+        (
+            Edit(RecordStore, "finish", "stored.mod_revision != before_claim.mod_revision", "True"),
+            # Any write also fences the claim, unless an earlier one of its session is pending.
+            Edit(RecordStore, "finish", "if await self._kv.txn([is_as_claimed]", "if 0 and (0"),
+        ),
     ),
     Mutant(
         "claim_needs_no_lock",

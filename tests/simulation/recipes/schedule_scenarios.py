@@ -49,7 +49,7 @@ def claim_with_a_lost_response_is_given_back(fleet: Fleet) -> None:
 def claim_that_arrives_after_its_timeout_fails(fleet: Fleet) -> None:
     replica = fleet.deploy()
     replica.kv.timeout = 0.5
-    fleet.delay_claim(replica, until=11.05)
+    fleet.delay_claim(replica, until=10.85)
     fleet.run_to(10.5)
     replica.engine.reply_us = 200 * MS  # The claim arrives just after the read that looks for it.
     fleet.run_to(18)
