@@ -9,9 +9,10 @@ from dkv.recipes._base import AsyncBackgroundRecipe
 from dkv.recipes._permit import SharedPermit
 from dkv.recipes._snapshot import StateBuilder
 from dkv.recipes._waiting_line import Contender
-from dkv.recipes._work_queue import search
 from dkv.recipes._work_queue.claim import Claim
-from dkv.recipes._work_queue.claimer import Claimer
+from dkv.recipes._work_queue.claim_lease import ClaimLease
+from dkv.recipes._work_queue.taker import Taker
+from dkv_actors.core.kv.take import KeyChooser
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.recipes import test_interrupted_waits as interrupted_waits
 from tests.simulation.recipes.cache import CacheWorkload
@@ -208,7 +209,7 @@ RECIPES = (
         "claim_ignores_its_ttl",
         "A dead worker's job does not return to the queue for an hour.",
         FaultTest(WorkQueueWorkload, kill_clients),
-        (Edit(Claimer, "_claim_leading", "self._ttl", "3_600"),),
+        (Edit(Taker, "_build_takes", "self.context.ttl", "3_600"),),
     ),
     Mutant(
         "stale_worker_acknowledges",
@@ -216,14 +217,14 @@ RECIPES = (
         FaultTest(WorkQueueWorkload, pause_clients),
         (
             Edit(AsyncJob, "_ack_with_retries", "while self.remaining", "while True"),
-            Edit(AsyncJob, "_send_ack", "[self.held], then", "[], then[:-1]"),
+            Edit(Claim, "send_ack", "[self.held], then", "[], then[:-1]"),
         ),
     ),
     Mutant(
         "cancelled_claim_keeps_its_job",
         "A job stays claimed if the worker is cancelled while it leaves the line of idle workers.",
         FaultTest(WorkQueueWorkload, cancel_clients),
-        (Edit(AsyncWorkQueue, "_claim_in_turn", "await release_all(self._kv, claims)", "pass"),),
+        (Edit(AsyncWorkQueue, "_reserve", "await release_all(self._kv, claims)", "pass"),),
     ),
     # Further mutants, for the checks of atomicity, staleness, exclusion and fairness.
     Mutant(
@@ -236,7 +237,7 @@ RECIPES = (
         "undo_overtakes_cancelled_claim",
         "A cancelled claim is undone too early, and so counts as an attempt.",
         lambda _seed: interrupted_waits.test_cancelled_claim_does_not_count_as_an_attempt(),
-        (Edit(Claim, "_undo", "self.lease.undo", "self._kv.txn"),),
+        (Edit(ClaimLease, "_undo_unknown", "self.lease.undo", "self._kv.txn"),),
     ),
     Mutant(
         "cleanup_delays_other_writes",
@@ -281,18 +282,26 @@ RECIPES = (
         "first_interruption_uses_an_attempt",
         "A job is charged for a crash although it did not run alone.",
         FaultTest(WorkQueueWorkload, kill_clients),
-        (Edit(Claim, "acquire", "_FIRST_CLAIM", "b'0001'"),),
+        (Edit(Claim, "failures", "self.crashes", "self.crashes + self.was_interrupted"),),
     ),
     Mutant(
         "release_uses_an_attempt",
         "An interrupted job becomes a dead letter because its worker is cancelled.",
         FaultTest(WorkQueueWorkload, cancel_clients),
-        (Edit(Claim, "_undo", "[undo, ", "["),),
+        (Edit(Claim, "_build_undo", "self._has_counted", "False"),),
     ),
     Mutant(
         "newest_job_is_claimed_first",
         "The queue delivers its jobs out of order.",
         FaultTest(WorkQueueWorkload, pause_clients),
-        (Edit(search, "_select_unclaimed", "in positions if", "in reversed(positions) if"),),
+        (
+            Edit(
+                KeyChooser,
+                "_list_names",
+                "self._state.keys.live.iter_from(prefix + start)",
+                "sorted(self._state.keys.live.iter_from(prefix + start), "
+                "key=lambda k: (k.startswith(prefix), k), reverse=True)",
+            ),
+        ),
     ),
 )

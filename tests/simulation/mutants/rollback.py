@@ -105,7 +105,7 @@ ROLLBACK = (
         "claim_is_only_a_revision",
         "A claim that was rolled back passes for a later one at the same revision.",
         rollback.check_lost_claim_is_fenced,
-        (Edit(Claim, "held", "self._has_lease", "If.exists(self.keys.claim)"),),
+        (Edit(Claim, "held", "self.has_lease", "If.exists(self.keys.claim)"),),
     ),
     Mutant(
         "tail_waits_for_a_lost_index",

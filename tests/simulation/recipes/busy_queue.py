@@ -198,8 +198,9 @@ def check_suspect_runs_alone_within_its_batch(seed: int) -> None:
 
         async def handle(job: AsyncJob) -> None:
             await scene.record(job)
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(0.05)
             claim_counts.append(await scene.kv.count("q/.claims/"))
+            await asyncio.sleep(0.05)
 
         scene.start_worker(scene.operator, 6, handle)
         scene.wait_until_drained(6)
@@ -327,8 +328,10 @@ def check_long_names_cross_a_slow_link(seed: int) -> None:
 def check_more_slots_than_a_transaction_has_operations(seed: int) -> None:
     with create_scene(seed) as scene:
         scene.add_jobs(600)
+        revision = scene.revision
         scene.start_worker(scene.start_process("worker"), 300)
         scene.wait_until_drained(600)
+        assert scene.revision - revision < 30
         assert scene.numbers == list(range(600))
 
 
@@ -382,11 +385,12 @@ def check_worker_runs_more_jobs_than_a_lease_has_keys(seed: int) -> None:
 def _fail_all_at_the_quota(scene: QueueScene, count: int) -> None:
     scene.reach_quota()
     scene.start_worker(scene.start_process("worker"), 64, fail)
-    for _ in range(60):
-        scene.world.run(SECOND)
-        if not scene.run(scene.queue.count()):
-            break
-    assert scene.run(scene.queue.dead_letters.count()) == count
+    dead_count = 0
+    while dead_count < count:
+        scene.world.run(6 * SECOND)
+        earlier_count, dead_count = dead_count, scene.run(scene.queue.dead_letters.count())
+        assert dead_count > earlier_count, "the queue is stuck"
+    assert (dead_count, scene.run(scene.queue.count())) == (count, 0)
 
 
 def check_failing_backlog_reaches_the_dead_letters_at_the_quota(seed: int) -> None:

@@ -70,13 +70,14 @@ def check_uncertain_take_keeps_an_earlier_interruption(seed: int) -> None:
 
 
 def check_uncertain_exchange_frees_the_successor(seed: int) -> None:
-    """The finished job does not run again."""
+    """The finished job does not run again, and its worker finds out that it was acknowledged."""
     for is_applied in (True, False):
         with create_scene(seed) as scene:
             process = _start_with_neighbour(scene, lambda _job: asyncio.sleep(0))
             scene.put("b")
             time_out_write(process, is_applied=is_applied)
             assert _finish(scene) == [("b", 1, False)]
+            process.run(scene.started[0].ack())
 
 
 def check_uncertain_release_frees_its_job(seed: int) -> None:
@@ -258,8 +259,9 @@ def check_own_retry_is_no_acknowledgement(seed: int) -> None:
         scene.put("job")
         job = scene.claim()
         time_out_write(scene.operator, is_applied=False, meanwhile=job.retry)
-        with expect_error(Uncertain):
-            scene.run(job.ack())
+        for _ in range(2):
+            with expect_error(Uncertain):
+                scene.run(job.ack())
 
 
 def check_cancelled_failure_frees_its_job(seed: int) -> None:

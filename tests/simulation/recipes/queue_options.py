@@ -13,10 +13,10 @@ from dkv.client import Do, If, Invalid
 from dkv.recipes import AsyncJob
 from tests.simulation.recipes.queue_scene import (
     QueueScene,
+    count_requests,
     create_scene,
     expect_error,
     fail,
-    intercept_write,
 )
 from tests.simulation.recipes.work_queue import LONGEST_NAME
 
@@ -174,13 +174,13 @@ def check_cancel_follows_a_job_that_moves(seed: int) -> None:
     with create_scene(seed) as scene:
         job_id = scene.put("job")
         scene.run(scene.claim().retry(0))
-
-        async def retry_first(send: Callable[[], Awaitable[Any]]) -> Any:
-            await (await scene.queue.claim()).retry(60)
-            return await send()
-
-        intercept_write(scene.operator, retry_first, skip=1)
-        assert scene.run(scene.queue.cancel(job_id))
+        process = scene.start_process("slow")
+        process.engine.reply_us = 100 * MS
+        requests = count_requests(process)
+        cancel = process.start(scene.open_queue(process).cancel(job_id))
+        scene.world.run_until(lambda: requests["list"])
+        scene.run(scene.claim().retry(60))
+        assert process.run(cancel)
         assert scene.count() == 0
 
 
@@ -278,6 +278,7 @@ def check_longest_names_take_every_kind_of_job(seed: int) -> None:
         dead_letters = scene.queue.dead_letters
         for attempt in (1, 1, 1, 2):
             job = scene.run(dead_letters.claim(timeout=0))
+            assert job
             assert (job.id, job.attempt) == (job_id, attempt)
             scene.run(job._claim.revoke())
         assert scene.run(dead_letters.cancel(job_id))

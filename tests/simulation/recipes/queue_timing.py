@@ -40,9 +40,10 @@ def _assert_quiet(scene: QueueScene, requests: Counter[str]) -> None:
     scene.world.run(2 * SECOND)
     revision = scene.revision
     requests.clear()
-    scene.world.run(20 * SECOND)
-    assert scene.revision == revision, "idle workers have written"
-    assert set(requests) <= {"message", "lease_renew", "watch"}, requests
+    for _ in range(20):
+        scene.world.run(SECOND)
+        assert scene.revision == revision, "idle workers have written"
+        assert set(requests) <= {"message", "lease_renew", "watch"}, requests
     assert requests["watch"] <= 2 * 3
 
 
@@ -171,10 +172,14 @@ def check_pause_stops_a_busy_worker(seed: int) -> None:
     with create_scene(seed) as scene:
         scene.add_jobs(100)
         scene.add_jobs(5, delay=1)
-        requests = _start_idle_workers(scene)
+
+        async def handle(job: AsyncJob) -> None:
+            await scene.record(job)
+            await asyncio.sleep(0.01 * (int(job.text) % 4))
+
         process = scene.start_process("busy")
-        count_requests(process, requests)
-        scene.start_worker(process, 4)
+        requests = count_requests(process)
+        scene.start_worker(process, 4, handle)
         scene.wait_for_starts(20)
         _pause(scene)
         _assert_quiet(scene, requests)
