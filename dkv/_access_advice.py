@@ -25,7 +25,10 @@ _MAX_ARGUMENT_BYTES = 256
 # A lock's key ends with a lease ID, so granting that key would not help the next attempt.
 _LEASE_ID = re.compile(rb"(?<=/)[0-9a-f]{12,16}\Z")
 # A recipe uses several prefixes under its name, so granting one would only lead to the next denial.
-_RECIPE_SUBPREFIX = re.compile(rb"(?<=/)\.(?:semaphore|rwlock|jobs|claims|attempts|workers)/")
+_RECIPE_SUBPREFIX = re.compile(
+    rb"(?<=/)\.(?:(?P<lock>semaphore|rwlock)/|pause\Z"
+    rb"|(?:jobs|queued|delayed|claims|attempts|names|reasons|dead-letters|idle|workers)/)"
+)
 
 
 def advise(name: str, missing: Iterable[KeyAccess]) -> str:
@@ -39,7 +42,7 @@ def advise(name: str, missing: Iterable[KeyAccess]) -> str:
         if len(grants) == _MAX_GRANTS:
             goal = "part of it"
             break
-        if _RECIPE_SUBPREFIX.search(access.start):
+        if grant.write and _RECIPE_SUBPREFIX.search(access.start):
             goal = "full use of this lock or queue"
         grants = [*(other for other in grants if not grant.includes(other)), grant]
     commands = " and ".join(f"`dkvctl access {command}`" for command in _commands(name, grants))
@@ -67,12 +70,14 @@ def complete_advice(message: str, packed_op: bytes) -> str:
 def _widen(access: KeyAccess) -> KeyAccess:
     """Add the other keys of the lock or recipe that the keys belong to, if any."""
     match = _RECIPE_SUBPREFIX.search(access.start)
+    # Whoever reads a lock's keys is about to acquire it. A queue can also just be looked at.
+    write = access.write or bool(match and match["lock"])
     if match is None and access.write and access.end == access.start + b"\0":
         match = _LEASE_ID.search(access.start)
     if match is None:
         return access
     prefix = access.start[: match.start()]
-    return KeyAccess(prefix, end_of_prefix(prefix), write=True)
+    return KeyAccess(prefix, end_of_prefix(prefix), write)
 
 
 def _commands(name: str, grants: list[KeyAccess]) -> list[str]:

@@ -15,6 +15,7 @@ subtrees:
       - file: docs/locks
       - file: docs/leader-election
       - file: docs/work-queues
+      - file: docs/operating-queues
       - file: docs/watches
       - file: docs/transactions
       - file: docs/python

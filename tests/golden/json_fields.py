@@ -167,6 +167,7 @@ def describe_json_fields(directory: Path) -> Iterator[str]:
         yield from describe_fields(json.loads(denial), "access test ")
         yield from _describe_failed_job(directory, environment)
         yield from _describe_controlled_job(cluster, directory, environment)
+        yield from _describe_queue(directory, environment)
         yield from _describe_damaged_backup(directory, environment)
         cluster.stop()
         for name in cluster.names:
@@ -208,6 +209,23 @@ def _describe_controlled_job(
             line = f"schedule {command} controlled {options} -o json"
             output = json.loads(_run_dkvctl(directory, environment, line))
             yield from describe_fields(output, f"schedule {command} ")
+
+
+def _describe_queue(directory: Path, environment: dict[str, str]) -> Iterator[str]:
+    run = partial(_run_dkvctl, directory, environment)
+    run("put queue/dead-letters/.jobs/1.1x-retry-id value")
+    for command, arguments, code in (
+        ("put", "value", Exit.OK),
+        ("pause", "--for 1h", Exit.OK),
+        ("status", "", Exit.OK),
+        ("list", "--values", Exit.OK),
+        ("check", "", Exit.UNHEALTHY),
+        ("retry", "id unknown", Exit.FAILED),
+        ("cancel", "id unknown", Exit.FAILED),
+        ("resume", "", Exit.OK),
+    ):
+        output = run(f"queue {command} queue {arguments} -o json", code)
+        yield from describe_fields(json.loads(output), f"queue {command} ")
 
 
 def _describe_damaged_backup(directory: Path, environment: dict[str, str]) -> Iterator[str]:
