@@ -34,7 +34,8 @@ class _SlotBatch:
     async def wait_to_call(self, member: "SlotPlace") -> bool:
         if self.is_slow or member not in self.members:
             return False
-        future = self._waiting[member] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._waiting[member] = future
         self._choose_caller()
         return await future
 
