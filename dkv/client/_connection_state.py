@@ -27,6 +27,10 @@ _LOG_BURST = 3
 class ConnectionState(StrEnum):
     """Whether a client can use its cluster.
 
+    Calls work in every state except `CLOSED`. Losing a majority of the nodes makes the client
+    `DISCONNECTED`, although serializable reads may still succeed. Noticing that, or frozen nodes,
+    takes 3 to 8 s. The state does not tell whether a lock is still held; its permit does.
+
     Attributes:
         IDLE: The client does not know, because it has not contacted the cluster in the last 10 s.
         CONNECTING: The client is waiting for its first response since it was idle.

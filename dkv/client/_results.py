@@ -1,6 +1,6 @@
 """The types that client methods build from the results in `dkv._protocol.results`.
 
-All results follow the same rules, which docs/reference/client-behaviour.md promises:
+All results follow the same rules, which docs/python.md promises:
 
 - They are frozen, and not tuples, so that a release can add fields. Only `Difference` is one.
 - `mod_revision` is a key's revision, and `store_revision` the store's. None has a `revision`.

@@ -20,10 +20,8 @@ subtrees:
       - file: docs/transactions
       - file: docs/python
       - file: docs/python-processes
-      - file: docs/client-observability
       - file: docs/recipes
       - file: docs/testing
-      - file: docs/windows
       - file: examples/fastapi_service/README
       - file: bindings/README
         entries:
@@ -78,7 +76,6 @@ subtrees:
           - file: docs/reference/errors
           - file: docs/reference/testing
           - file: docs/reference/lowlevel
-      - file: docs/reference/client-behaviour
       - file: docs/reference/guarantees
       - file: docs/reference/dashboard
       - file: docs/operations/reference

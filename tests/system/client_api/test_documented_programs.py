@@ -75,8 +75,6 @@ def test_python_guide(
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     nodes.ctl("context save local")
     nodes.ctl(f"certs client app --role reader --dir {nodes.certs} --bundle {tmp_path}/app.dkvkey")
-    for option, name in {"cert": "app.cert", "key": "app.key", "cacert": "trust"}.items():
-        shutil.copy(nodes.client_options("reader")[option], tmp_path / name)
     examples.follow("python.md")
 
 
