@@ -2,12 +2,13 @@
 
 import asyncio
 from contextlib import suppress
+from typing import NamedTuple
 
-from dkv.client import AsyncClient, Invalid
+from dkv.client import AsyncClient, Invalid, Item
 from dkv.recipes._base import Key, to_bytes
 from dkv.recipes._work_queue.keys import QueueKeys
 from dkv.recipes._work_queue.status import QueueStatus, read_status
-from dkv.recipes._work_queue.view import PAGE_KEYS, Span
+from dkv.recipes._work_queue.view import PAGE_KEYS, KeySpan
 
 _FIRST_PAGE_KEYS = 64
 _CONCURRENT_READS = 16
@@ -31,30 +32,68 @@ async def find_queues(kv: AsyncClient, prefix: Key) -> list[QueueStatus]:
 
 
 async def _find_candidates(kv: AsyncClient, folder: bytes) -> list[QueueKeys]:
+    scan = QueueScan(kv, *(KeySpan.under(folder) if folder else (b"", b"")))
     queues: dict[str, QueueKeys] = {}
-    start, end = Span.under(folder) if folder else (b"", None)
-    limit = _FIRST_PAGE_KEYS
-    while True:
-        page = await kv.page(start=start, end=end, limit=limit, keys_only=True)
+    while not scan.is_done:
+        queues |= {queue.name: queue for queue in (await scan.read_page()).queues}
+    return [queues[name] for name in sorted(queues)]
+
+
+class ScanPage(NamedTuple):
+    """The keys of one request: the queues that may exist, and the keys that are no queue's."""
+
+    queues: list[QueueKeys]
+    others: list[Item]
+
+
+class QueueScan:
+    """Lists a range a page at a time. It skips queues, and folders whose names start with a dot.
+
+    Args:
+        kv: The client.
+        start: The first key.
+        end: The key after the last one, or empty for no bound.
+        values: Whether to read values too.
+
+    Attributes:
+        is_done: Whether the last page has been read.
+    """
+
+    def __init__(self, kv: AsyncClient, start: bytes, end: bytes, *, values: bool = False) -> None:
+        self.is_done = False
+        self._kv = kv
+        self._first = start
+        self._start = start
+        self._end = end or None
+        self._values = values
+        self._limit = _FIRST_PAGE_KEYS
+
+    async def read_page(self) -> ScanPage:
+        """Read the next page. If that fails, the call can be repeated."""
+        start, end = self._start, self._end
+        page = await self._kv.page(
+            start=start, end=end, limit=self._limit, keys_only=not self._values
+        )
+        found = ScanPage([], [])
         for item in page.items:
             if item.key < start:
                 continue
             start = item.key + b"\0"
             name, separator, rest = item.key.partition(b"/.")
-            if not separator:
-                continue
             # No queue's name contains the separator.
-            if queue := _parse_queue(name, item.key):
-                start = Span.under(queue.all).end
+            if separator and (queue := _parse_queue(name, item.key)):
+                start = KeySpan.under(queue.all).end
                 owner = queue.default_origin
-                queue = owner if owner and owner.all.startswith(folder) else queue
-                queues[queue.name] = queue
+                found.queues.append(owner if owner and owner.all >= self._first else queue)
             elif b"/" in rest:
-                start = Span.under(item.key[: item.key.index(b"/", len(name) + 1) + 1]).end
-        if not page.token or (end and start >= end):
-            return [queues[name] for name in sorted(queues)]
-        has_skipped = start != page.items[-1].key + b"\0"
-        limit = _FIRST_PAGE_KEYS if has_skipped else min(4 * limit, PAGE_KEYS)
+                start = KeySpan.under(item.key[: item.key.index(b"/", len(name) + 1) + 1]).end
+            else:
+                found.others.append(item)
+        self._start = start
+        self.is_done = not page.token or bool(end and start >= end)
+        has_skipped = self.is_done or start != page.items[-1].key + b"\0"
+        self._limit = _FIRST_PAGE_KEYS if has_skipped else min(4 * self._limit, PAGE_KEYS)
+        return found
 
 
 def _parse_queue(name: bytes, key: bytes) -> QueueKeys | None:

@@ -7,6 +7,7 @@ each with the newest log rows and the number of rows that were skipped.
 from dkv_services.dashboard.model import ClusterModel
 from dkv_services.dashboard.payloads import (
     AccessTables,
+    JobTables,
     LeaseTables,
     LogProgress,
     NodeSummary,
@@ -26,14 +27,21 @@ class Feed:
         model: The model that all feeds share.
         subscription: What the browser displays: filtered log rows, or a part of the key tree.
         csrf_token: Sent with the first update. Empty if writes are disabled.
+        shows_jobs: Whether the browser displays the queues and schedules.
     """
 
     def __init__(
-        self, model: ClusterModel, subscription: EntryFilter | Tree, csrf_token: str
+        self,
+        model: ClusterModel,
+        subscription: EntryFilter | Tree,
+        csrf_token: str,
+        *,
+        shows_jobs: bool = False,
     ) -> None:
         self._model = model
         self._subscription = subscription
         self._csrf_token = csrf_token
+        self._shows_jobs = shows_jobs
         self._is_first_update = True
         # The remaining attributes describe the model as of the previous update.
         self._model_version = 0
@@ -44,6 +52,7 @@ class Feed:
         self._is_log_loaded = False
         self._leases: LeaseTables = {}
         self._access: AccessTables = {}
+        self._jobs: JobTables = {}
         self._listing: TreeListing = {}
         self._nodes: list[NodeSummary] = []
         self._log_progress: dict[str, LogProgress] = {}
@@ -64,6 +73,9 @@ class Feed:
         if self._access != self._model.access:
             self._access = self._model.access
             update["access"] = self._access
+        if self._shows_jobs and self._jobs is not self._model.jobs:
+            self._jobs = self._model.jobs
+            update["jobs"] = self._jobs
         if self._is_first_update:
             self._is_first_update = False
             update["whole"] = True  # The browser discards its previous state.

@@ -21,6 +21,7 @@ from dkv_services.dashboard.leader_history import LeaderHistory
 from dkv_services.dashboard.payloads import (
     AccessTables,
     CertificateExpiry,
+    JobTables,
     LeaseTables,
     LogProgress,
     NodeSummary,
@@ -162,6 +163,7 @@ class ClusterModel:
         nodes: The nodes by client address.
         version: Incremented whenever a node changes.
         open_streams: The number of event streams, one per browser tab.
+        jobs_streams: How many of them show the Jobs view.
         is_log_loaded: Whether `recent_log` has caught up with the cluster at least once.
         access: The cluster's access control rules, prepared for display.
         samples: The latest plot samples, oldest first.
@@ -175,6 +177,8 @@ class ClusterModel:
         self.leader_history = LeaderHistory()
         self.version = 0
         self.open_streams = 0
+        self.jobs_streams = 0
+        self.jobs: JobTables = {}
         self.leases: LeaseTables = {}
         self.access: AccessTables = {}
         self.is_log_loaded = False

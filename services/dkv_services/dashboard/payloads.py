@@ -205,6 +205,69 @@ class AccessTables(TypedDict, total=False):
     problem: str
 
 
+class PauseSummary(TypedDict):
+    """A pause that is in effect."""
+
+    author: str
+    until_ms: int | None
+
+
+class JobRow(TypedDict, total=False):
+    """A queue or a schedule. If it cannot be read, it has only a name and a problem.
+
+    In this and the next three types, all text except names is escaped for display.
+    """
+
+    name: JsonBytes
+    problems: list[str]  # What its `check` command would report.
+    pause: PauseSummary | None
+
+
+class QueueRow(JobRow, total=False):
+    """A work queue."""
+
+    waiting: int
+    running: int
+    delayed: int
+    dead: int
+    oldest_age_ms: int | None
+
+
+class ScheduleRow(JobRow, total=False):
+    """A scheduled task."""
+
+    schedule: str
+    outcome: str | None  # That of its latest run.
+    started_at_ms: int | None
+    requested_by: str | None
+    next_due_at_ms: int | None
+
+
+class FailureRow(TypedDict):
+    """A queue's dead letter, or a schedule's latest failed attempt."""
+
+    name: JsonBytes
+    job_id: str  # Empty for a schedule.
+    time_ms: int
+    attempts: int | None
+    error: str
+    location: str
+    host: str
+
+
+class JobTables(TypedDict, total=False):
+    """The queues and schedules. The lists may be truncated, whereas the counts are totals."""
+
+    queues: list[QueueRow]
+    queue_count: int
+    schedules: list[ScheduleRow]
+    schedule_count: int
+    failures: list[FailureRow]
+    is_loading: bool  # Whether there may be more, which have not been found or read yet.
+    is_restricted: bool  # Whether missing permissions may hide some.
+    problem: str
+
+
 class Update(TypedDict, total=False):
     """One event of the stream. Unchanged fields are omitted."""
 
@@ -221,5 +284,6 @@ class Update(TypedDict, total=False):
     log_read: bool  # The server has finished loading the log.
     marks: dict[str, LogProgress]  # By node name. Drawn as replication marks in each log row.
     tree: TreeListing
+    jobs: JobTables
     leases: LeaseTables
     access: AccessTables

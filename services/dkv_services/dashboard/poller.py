@@ -15,6 +15,7 @@ from dkv_services.admin.monitoring.health_rules import problem_seen_by_leader
 from dkv_services.admin.monitoring.node_set import NodeSet
 from dkv_services.admin.monitoring.rates import Sample, compute_rates
 from dkv_services.dashboard.access_poller import poll_access
+from dkv_services.dashboard.job_poller import JobPoller
 from dkv_services.dashboard.lease_poller import LeasePoller
 from dkv_services.dashboard.log_poller import LogPoller
 from dkv_services.dashboard.model import ClusterModel, NodeModel
@@ -63,6 +64,7 @@ async def poll_cluster(
         # `follow` runs one `poll_node` task per node, and tracks membership changes.
         tasks.create_task(node_set.follow(poll_node, on_members_refreshed))
         tasks.create_task(LeasePoller(client).run(model))
+        tasks.create_task(JobPoller(client).run(model))
         tasks.create_task(poll_access(model, client))
         while True:
             model.take_sample(int(time.time()))

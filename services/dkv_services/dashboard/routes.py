@@ -192,12 +192,15 @@ class Routes:
         subscription = (
             self._create_tree(request) if "tree" in request.query else _parse_filter(request)
         )
-        feed = Feed(self._model, subscription, self._auth.csrf_token if self._allow_writes else "")
+        csrf_token = self._auth.csrf_token if self._allow_writes else ""
+        shows_jobs = "jobs" in request.query
+        feed = Feed(self._model, subscription, csrf_token, shows_jobs=shows_jobs)
         if self._model.open_streams >= MAX_STREAMS:
             message = f"too many dashboard tabs are open (limit {MAX_STREAMS}); close one"
             raise HttpError(message, HTTPStatus.SERVICE_UNAVAILABLE)
         response = web.StreamResponse(headers=_STREAM_HEADERS)
         self._model.open_streams += 1
+        self._model.jobs_streams += shows_jobs
         try:
             async with asyncio.TaskGroup() as tasks:
                 tree_task = None
@@ -208,6 +211,7 @@ class Routes:
                     tree_task.cancel()
         finally:
             self._model.open_streams -= 1
+            self._model.jobs_streams -= shows_jobs
         return response
 
     async def _send_updates(

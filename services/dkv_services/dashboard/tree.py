@@ -14,8 +14,8 @@ from typing import NamedTuple
 from dkv._errors import Code, Compacted, Invalid
 from dkv._protocol.ranges import end_of_prefix
 from dkv.client import AsyncClient, Item, RequestError
-from dkv_services.admin.access_rules import caller_permissions
 from dkv_services.dashboard.payloads import FolderRow, KeyRow, TreeListing
+from dkv_services.dashboard.readable_ranges import ScanRange, fetch_readable_ranges
 
 MAX_ROWS_PER_PAGE = 100
 _SCAN_BATCH_SIZE = 32  # Small, because only the first key of each folder is useful.
@@ -23,13 +23,6 @@ _MIN_REFRESH_INTERVAL_S = 0.1
 _MAX_REFRESH_INTERVAL_S = 30.0  # New permissions can reveal keys without triggering a watch.
 _UNWATCHED_REFRESH_INTERVAL_S = 2.0  # The client can watch only keys and prefixes.
 _RETRY_DELAY_S = 1.0
-
-
-class ScanRange(NamedTuple):
-    """The keys in [start, end). An empty `end` means unbounded."""
-
-    start: bytes
-    end: bytes
 
 
 class _Scan(NamedTuple):
@@ -81,7 +74,9 @@ class Tree:
         Raises:
             RequestError: The keys could not be read.
         """
-        ranges = await self._fetch_readable_ranges() if self._is_restricted else [self._range]
+        ranges = [self._range]
+        if self._is_restricted:
+            ranges = await fetch_readable_ranges(self._kv, self._range)
         try:
             scan = await self._scan(ranges)
         except RequestError as error:
@@ -97,18 +92,6 @@ class Tree:
             error_text = next(iter(scan.rejected.values()))
             self.listing["problem"] = f"Some keys cannot be listed: {error_text}"
         return [key_range for key_range in ranges if key_range not in scan.rejected]
-
-    async def _fetch_readable_ranges(self) -> list[ScanRange]:
-        """Return the sorted ranges within the tree that the client may read. They may overlap."""
-        ranges: list[ScanRange] = []
-        for permission in sorted(caller_permissions(await self._kv.access.rules())):
-            start = max(permission.start, self._range.start)
-            end = min(filter(None, (permission.end, self._range.end)), default=b"")
-            if (start, end) == self._range:
-                return [self._range]
-            if not end or start < end:
-                ranges.append(ScanRange(start, end))
-        return ranges
 
     async def _scan(self, ranges: list[ScanRange]) -> _Scan:
         self._watch_revision = 0

@@ -23,6 +23,7 @@ from playwright.sync_api import Browser, Page
 from dkv.client import RequestError
 from tests.support.dashboard.browser import launch_browser, log_in, new_page, show_view
 from tests.support.dashboard.process import Dashboard
+from tests.support.dashboard.sample_jobs import create_sample_jobs
 from tests.support.host.isolation import isolated
 from tests.support.processes.cluster import Cluster, issue
 
@@ -62,6 +63,7 @@ _VIEWS = {
     "binary": View(
         "#keys?key=config/web/session.key", "#key-value .binary", click_selector="#delete"
     ),
+    "jobs": View("#jobs", "#failures td"),
     "leases": View("#leases", "#locks a"),
     "access": View("#access", "#users td"),
 }
@@ -210,6 +212,7 @@ def main() -> None:
             ):
                 create_sample_data(cluster)
                 acquire_locks(cluster, stack)
+                create_sample_jobs(stack.enter_context(cluster.client()))
                 time.sleep(arguments.warmup * 0.6)
                 leader = cluster.leader()
                 cluster.kill(leader)

@@ -366,7 +366,7 @@ def test_page_has_no_horizontal_overflow(
 def test_tab_key_focuses_every_control_in_order(page: Page, cluster: Cluster) -> None:
     put(cluster, "focusable")
     expect(log_row(page, "focusable")).to_be_visible()
-    links = [f"[href='#{view}']" for view in ("cluster", "keys", "leases", "access")]
+    links = [f"[href='#{view}']" for view in ("cluster", "keys", "jobs", "leases", "access")]
     filters = ["[name=prefix]", "[name=author]", "[name=all]"]
     for selector in (*links, "#theme", *filters, "#pause", LOG_ROWS):
         page.keyboard.press("Tab")

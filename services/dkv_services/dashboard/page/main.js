@@ -6,6 +6,7 @@ import { showEntry } from './entry.js'
 import { renderPart } from './failures.js'
 import { renderFolder } from './folder.js'
 import { escapeBytes, formatKey, parseKey, pluralize, toBase64Url } from './format.js'
+import { renderJobs } from './jobs.js'
 import { invalidateKey, renderKey } from './key.js'
 import { renderLeases } from './leases.js'
 import { LogView } from './log.js'
@@ -104,7 +105,7 @@ function renderTitle() {
 
 // Rendering
 
-const dirty = { nodes: true, terms: true, samples: true, leases: true, access: true, tree: true }
+const dirty = { nodes: true, terms: true, samples: true, jobs: true, leases: true, access: true, tree: true }
 let isRenderScheduled = false
 
 function scheduleRender() {
@@ -118,6 +119,7 @@ function scheduleRender() {
     if (dirty.nodes || dirty.terms) renderPart('the leader history', () => renderTimeline(timeline))
     // Samples arrive regularly, which keeps the time that a lock has been held up to date.
     if (dirty.nodes || dirty.leases || dirty.samples) renderPart('the leases', renderLeases)
+    if (dirty.jobs || dirty.samples) renderPart('the jobs', renderJobs)
     if (dirty.nodes || dirty.access) renderPart('the access rules', renderAccess)
     if (dirty.samples) renderPart('the charts', renderPlots)
     if (dirty.tree && currentRoute().view === 'keys' && streamQuery() === stream.query) {
@@ -188,6 +190,7 @@ function setConnectionError(message) {
 // Navigation
 
 function streamQuery() {
+  if (currentRoute().view === 'jobs') return 'jobs=1'
   if (currentRoute().view !== 'keys') return String(new URLSearchParams(logFilter()))
   const { prefix, from } = treeRoute()
   return String(new URLSearchParams({ tree: toBase64Url(prefix), start: toBase64Url(from) }))
@@ -207,6 +210,8 @@ function showView() {
   fields.all.checked = Boolean(all)
   if (streamQuery() !== stream?.query) {
     store.tree = {}
+    store.jobs = {}
+    dirty.jobs = true
     connect()
     log.resume()
   }

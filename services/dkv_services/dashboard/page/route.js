@@ -3,7 +3,7 @@
 
 import { formatKey, parseKey } from './format.js'
 
-const VIEWS = ['cluster', 'keys', 'leases', 'access']
+const VIEWS = ['cluster', 'keys', 'jobs', 'leases', 'access']
 const TEXT_PARAMETERS = ['author', 'all', 'revision', 'against', 'history', 'since', 'until']
 const KEY_PARAMETERS = ['prefix', 'from', 'key'] // In the URL, these are escaped with `formatKey`.
 

@@ -11,6 +11,7 @@ export const store = {
   logProgress: {}, // [persisted index, applied index] by node name.
   rows: [], // Log rows, oldest first.
   isLogLoaded: false, // Distinguishes an empty log from a log that is still loading.
+  jobs: {}, // JobTables.
   leases: {}, // LeaseTables.
   access: {}, // AccessTables.
   tree: {}, // TreeListing.
@@ -30,6 +31,7 @@ export function applyUpdate(update) {
       rows: [],
       samples: [],
       skipped: 0,
+      jobs: {},
       leases: {},
       access: {},
       isLogLoaded: false,
@@ -40,6 +42,7 @@ export function applyUpdate(update) {
   store.clusterName = update.cluster_name ?? store.clusterName
   if (update.nodes) store.nodes = update.nodes
   if (update.terms) store.terms = update.terms
+  if (update.jobs) store.jobs = update.jobs
   if (update.leases) store.leases = update.leases
   if (update.tree) store.tree = update.tree
   if (update.access) store.access = update.access

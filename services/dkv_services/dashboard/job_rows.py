@@ -1,0 +1,93 @@
+"""Turn the status of a queue or a schedule into rows of the Jobs view. They have no job's value."""
+
+from datetime import datetime
+
+from dkv._pause import Pause
+from dkv.recipes import JobInfo, QueueStatus
+from dkv.recipes._work_queue import check
+from dkv_services.admin import scheduled_jobs
+from dkv_services.admin.scheduled_jobs import JobStatus
+from dkv_services.dashboard.payloads import FailureRow, PauseSummary, QueueRow, ScheduleRow
+from dkv_services.dashboard.schedule_read import DEFAULT_MAX_OVERDUE_S
+from dkv_services.formatting.json_values import to_json_value
+from dkv_services.formatting.text import escape
+
+# Anyone who may write a record chooses its text.
+_MAX_TEXT_CHARACTERS = 400
+
+
+def build_queue_row(name: bytes, status: QueueStatus, now: datetime) -> QueueRow:
+    """Describe a queue, with the problems that `dkvctl queue check` finds by default."""
+    problems = check.find_problems(status, now, check.DEFAULT_MAX_AGE_S, allow_missing=True)
+    return {
+        "name": to_json_value(name),
+        "problems": [_display(problem.message) for problem in problems],
+        "pause": _summarize_pause(status.pause),
+        "waiting": status.waiting,
+        "running": status.running,
+        "delayed": status.delayed,
+        "dead": status.dead,
+        "oldest_age_ms": None if status.oldest_age is None else round(status.oldest_age * 1_000),
+    }
+
+
+def build_letter_row(queue_name: bytes, letter: JobInfo) -> FailureRow:
+    """Describe a dead letter."""
+    return {
+        "name": to_json_value(queue_name),
+        "job_id": _display(letter.id),
+        "time_ms": _to_ms(letter.time) or 0,
+        "attempts": letter.attempts,
+        "error": _display(letter.error),
+        "location": _display(letter.location),
+        "host": _display(letter.host),
+    }
+
+
+def build_schedule_row(job: JobStatus, now: datetime) -> ScheduleRow:
+    """Describe a schedule, with the problems that `dkvctl schedule check` finds by default."""
+    problems = scheduled_jobs.find_problems(job, now, DEFAULT_MAX_OVERDUE_S, None)
+    pause = job.active_pause(now)
+    last = None if job.outcome == "skipped" else job.latest_attempt
+    return {
+        "name": to_json_value(job.name),
+        "problems": [_shorten(problem.message) for problem in problems],
+        "pause": _summarize_pause(pause),
+        "schedule": _display(job.record.schedule) if job.record else "",
+        "outcome": job.outcome,
+        "started_at_ms": _to_ms(last.started_at) if last else None,
+        "requested_by": _display(last.requested_by) if last and last.requested_by else None,
+        "next_due_at_ms": None if pause else _to_ms(job.next_due),
+    }
+
+
+def build_attempt_rows(job: JobStatus) -> list[FailureRow]:
+    """Describe a schedule's latest failure, unless a run has succeeded since."""
+    if not (attempt := job.latest_failure):
+        return []
+    row: FailureRow = {
+        "name": to_json_value(job.name),
+        "job_id": "",
+        "time_ms": _to_ms(attempt.finished_at or attempt.started_at) or 0,
+        "attempts": attempt.attempt,
+        "error": _display(attempt.error or attempt.outcome),
+        "location": "",
+        "host": _display(attempt.host),
+    }
+    return [row]
+
+
+def _summarize_pause(pause: Pause | None) -> PauseSummary | None:
+    return {"author": _display(pause.author), "until_ms": _to_ms(pause.until)} if pause else None
+
+
+def _display(text: str) -> str:
+    return escape(_shorten(text))
+
+
+def _shorten(text: str) -> str:
+    return text if len(text) <= _MAX_TEXT_CHARACTERS else text[:_MAX_TEXT_CHARACTERS] + "…"
+
+
+def _to_ms(time: datetime | None) -> int | None:
+    return round(time.timestamp() * 1_000) if time else None
