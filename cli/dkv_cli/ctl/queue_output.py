@@ -1,5 +1,6 @@
 """Prints the results of `dkvctl queue`."""
 
+import re
 from collections import defaultdict
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -114,6 +115,8 @@ def _job_to_cells(row: JsonObject) -> JsonObject:
     return row | {
         "state": f"{row['state']} ({row['error']})" if row["error"] else row["state"],
         "time": None if row["time_ms"] is None else format_timestamp(row["time_ms"]),
+        # A terminal cuts off the end of the last column, which matters more than the directory.
+        "location": re.split(r"[/\\]", row["location"])[-1],
     }
 
 

@@ -15,7 +15,7 @@ from dkv.recipes._base import check_count, to_text
 from dkv.recipes._work_queue.dead_letters import INTERRUPTED, Reason, parse_reason
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys
 from dkv.recipes._work_queue.status import waiting_since_ms
-from dkv.recipes._work_queue.view import PAGE_KEYS, QueueView, Span, to_time
+from dkv.recipes._work_queue.view import PAGE_KEYS, KeySpan, QueueView, to_time
 
 JobState = Literal["running", "waiting", "delayed", "dead"]
 _TAIL_KEYS = 500
@@ -145,23 +145,23 @@ async def _find_last_letters(
     view: QueueView, queue: QueueKeys, lane: bytes, limit: int
 ) -> list[JobKeys]:
     """Return the last letters of a lane that are not another queue's."""
-    span = Span.under(lane)
+    span = KeySpan.under(lane)
     letters: list[JobKeys] = []
     while len(letters) < limit:
         start = await _skip_to_tail(view, span, lane)
         tail: deque[JobKeys] = deque(maxlen=min(limit - len(letters), 2**31 - 1))
-        async for item in view.scan(Span(start, span.end), keys_only=True, limit=PAGE_KEYS):
+        async for item in view.scan(KeySpan(start, span.end), keys_only=True, limit=PAGE_KEYS):
             letter = JobKeys(queue, lane, item.key[len(lane) :])
             if view.keys.owns(letter) is not False:
                 tail.append(letter)
         letters[:0] = tail
         if start == span.start:
             break
-        span = Span(span.start, start)
+        span = KeySpan(span.start, start)
     return letters
 
 
-async def _skip_to_tail(view: QueueView, span: Span, lane: bytes) -> bytes:
+async def _skip_to_tail(view: QueueView, span: KeySpan, lane: bytes) -> bytes:
     """Return a key from which a span has not many more than `_TAIL_KEYS` keys, if it can.
 
     Keys can be listed only forwards. But positions start with a revision, and counting is cheap.
@@ -174,7 +174,7 @@ async def _skip_to_tail(view: QueueView, span: Span, lane: bytes) -> bytes:
     count = page.count
     while count > 2 * _TAIL_KEYS and high - low > 1:
         steps = range(low, high, -(-(high - low) // _SEARCH_WIDTH))[1:]
-        tails = [Span(b"%b%016x" % (lane, step), span.end) for step in steps]
+        tails = [KeySpan(b"%b%016x" % (lane, step), span.end) for step in steps]
         pages = await view.read(
             each.read(count_only=True, revision=view.revision) for each in tails
         )

@@ -7,7 +7,7 @@ from msgspec import Struct
 from dkv._pause import Pause, parse_pause
 from dkv.client import AsyncClient, Denied, Item
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, parse_due
-from dkv.recipes._work_queue.view import PAGE_KEYS, QueueView, Span, to_time
+from dkv.recipes._work_queue.view import PAGE_KEYS, KeySpan, QueueView, to_time
 
 
 class QueueStatus(Struct, frozen=True):
@@ -50,8 +50,8 @@ async def read_status(kv: AsyncClient, keys: QueueKeys, dead_letters: QueueKeys)
     groups = [
         view.waiting_spans,
         [view.later],
-        [Span.under(lane) for lane in default.lanes],
-        [Span.under(lock + b"/") for lock in keys.worker_locks],
+        [KeySpan.under(lane) for lane in default.lanes],
+        [KeySpan.under(lock + b"/") for lock in keys.worker_locks],
     ]
     results = iter(
         await view.read(
@@ -102,7 +102,7 @@ async def _count_letters(view: QueueView, queue: QueueKeys) -> int:
     """Count the letters in a custom dead-letter queue. Only their keys tell whose they are."""
     count = 0
     for lane in queue.lanes:
-        async for item in view.scan(Span.under(lane), keys_only=True, limit=PAGE_KEYS):
+        async for item in view.scan(KeySpan.under(lane), keys_only=True, limit=PAGE_KEYS):
             letter = JobKeys(queue, lane, item.key[len(lane) :])
             count += view.keys.owns(letter) is not False
     return count

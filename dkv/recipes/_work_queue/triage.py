@@ -10,7 +10,7 @@ from dkv.recipes._work_queue.bulk import JobReport, ReportBuilder, SkipCause, in
 from dkv.recipes._work_queue.cancel import locate_jobs
 from dkv.recipes._work_queue.feature_level import explain_level
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys
-from dkv.recipes._work_queue.view import Span, parse_dead_letter_queues, read_keys
+from dkv.recipes._work_queue.view import KeySpan, parse_dead_letter_queues, read_keys
 
 _KEYS_PER_LETTER = 9
 _PAGE_LETTERS = 1_024
@@ -75,7 +75,7 @@ class Triage:
 
         The pages are not read at that revision, which might be compacted meanwhile.
         """
-        start, end = Span.under(lane)
+        start, end = KeySpan.under(lane)
         while True:
             page = await self._kv.page(
                 start=start,

@@ -17,7 +17,7 @@ _MAX_REQUESTED_KEY_BYTES = 128 * 1024
 _EPOCH = datetime.fromtimestamp(0, UTC)
 
 
-class Span(NamedTuple):
+class KeySpan(NamedTuple):
     """The keys from `start` up to, but excluding, `end`."""
 
     start: bytes
@@ -61,7 +61,7 @@ async def read_keys(
     start = 0
     while start < len(keys):
         # Unlike a `get`, a `list` does not fail once the response is full.
-        reads = [Span(key, key + b"\0").read(**options) for key in keys[start : start + count]]
+        reads = [KeySpan(key, key + b"\0").read(**options) for key in keys[start : start + count]]
         items: list[Item | None] = []
         for page in (await kv.txn(then=reads, consistency="linearizable")).results:
             if page.token and not page.items:
@@ -91,8 +91,8 @@ class QueueView:
         self.keys = keys
         self.now_ms = math.floor(lowlevel.wall_time(kv) * 1_000)
         boundary = keys.delayed + encode_due(self.now_ms + 1)
-        self.due = Span(keys.delayed, boundary)
-        self.later = Span(boundary, Span.under(keys.delayed).end)
+        self.due = KeySpan(keys.delayed, boundary)
+        self.later = KeySpan(boundary, KeySpan.under(keys.delayed).end)
         self.revision = 0
         self.pause: Item | None = None
         self.dead_letter_queues: list[QueueKeys] = []
@@ -105,7 +105,7 @@ class QueueView:
     async def open(cls, kv: AsyncClient, keys: QueueKeys, dead_letters: QueueKeys) -> Self:
         """Read the pause, the claims, and the names of the dead-letter queues."""
         view = cls(kv, keys)
-        claims = Span.under(keys.claims)
+        claims = KeySpan.under(keys.claims)
         reads = [
             Do.get(keys.pause),
             Do.list(keys.dead_letter_names),
@@ -124,9 +124,9 @@ class QueueView:
         return view
 
     @property
-    def waiting_spans(self) -> tuple[Span, Span, Span]:
+    def waiting_spans(self) -> tuple[KeySpan, KeySpan, KeySpan]:
         """The keys of the jobs that are waiting unless they are claimed."""
-        return Span.under(self.keys.jobs), Span.under(self.keys.queued), self.due
+        return KeySpan.under(self.keys.jobs), KeySpan.under(self.keys.queued), self.due
 
     async def read(self, reads: Iterable[Do]) -> tuple[Any, ...]:
         """Return the results of reads, each of which should ask for `revision`."""
@@ -138,7 +138,7 @@ class QueueView:
         return {item.key: item async for items in batches for item in items if item}
 
     async def scan(
-        self, span: Span, first: Page | None = None, **options: Any
+        self, span: KeySpan, first: Page | None = None, **options: Any
     ) -> AsyncIterator[Item]:
         """Yield all keys of a span. `first` is its first page, if that has been read."""
         if first is not None:
@@ -152,7 +152,7 @@ class QueueView:
             yield item
 
     async def scan_unclaimed(
-        self, span: Span, limit: int, first: Page | None = None
+        self, span: KeySpan, limit: int, first: Page | None = None
     ) -> list[tuple[JobKeys, Item]]:
         """Return the first jobs of a span that no lease holds, without their values."""
         found: list[tuple[JobKeys, Item]] = []

@@ -5,7 +5,7 @@ from pathlib import Path
 from tests.support.processes.local import Local
 
 # Ids, times, ages and hosts, with the padding of their columns.
-_VARYING_TEXT = r"[0-9a-f-]{20,}-\w+|\S+Z|\b\d+[sm]\b|\S+ \(pid \d+\)|\S*/(?=send\.py)| "
+_VARYING_TEXT = r"[0-9a-f-]{20,}-\w+|\S+Z|\b\d+[sm]\b|\S+ \(pid \d+\)| "
 
 
 def test_queue_operations_guide(tmp_path: Path) -> None:
