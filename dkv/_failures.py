@@ -2,7 +2,7 @@
 
 `gevent.Timeout`, `pytest.fail` and the panic of a Rust extension derive from `BaseException`, and
 the task groups of trio and anyio wrap even Ctrl-C in a `BaseExceptionGroup`. The rules are in
-docs/reference/guarantees.md.
+docs/recipes.md.
 """
 
 import asyncio

@@ -8,7 +8,7 @@
 
 Each recipe is implemented once, as a class `AsyncX` that takes an `AsyncClient`. The class `X`
 takes a `Client`, and runs `AsyncX` on that client's background thread. Recipes log to the logger
-`dkv.recipes`. docs/recipes.md lists their guarantees.
+`dkv.recipes`. docs/recipes.md has the rules that they share.
 
 Only the names that this module exports are public.
 """
