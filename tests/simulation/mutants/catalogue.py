@@ -56,6 +56,7 @@ from tests.simulation.mutants.schedule_controls import SCHEDULE_CONTROLS
 from tests.simulation.mutants.scheduled_task import SCHEDULED_TASK
 from tests.simulation.mutants.silent_leader import SILENT_LEADER
 from tests.simulation.mutants.space import SPACE
+from tests.simulation.mutants.take import TAKE
 from tests.simulation.mutants.watch_hints import WATCH_HINTS
 from tests.simulation.scenarios import test_reads
 from tests.support.simulator import fault_profiles
@@ -968,6 +969,7 @@ CATALOGUE = (
     ),
     # Further mutants, from one module per feature.
     *DATA_MODEL,
+    *TAKE,
     *PURGING,
     *LOCK_QUEUES,
     *FAILOVER,

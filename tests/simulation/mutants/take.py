@@ -12,6 +12,7 @@ from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_kept_keys
 from tests.unit.actors.core.kv import test_txn_model
 from tests.unit.dkv.client import test_sequential_keys
+from tests.unit.services.backup import test_keeping_leases
 
 _MODEL = test_txn_model.test_state_machine_matches_model
 
@@ -38,13 +39,22 @@ TAKE = (
         "take_ignores_the_leaders_clock",
         "Keys are taken before `not_before_ms`.",
         _MODEL,
-        (Edit(TxnEvaluator, "_take", "self._timestamp_ms >= op.not_before_ms", "True"),),
+        (Edit(KeyChooser, "choose", "elif may_take and", "elif"),),
     ),
     Mutant(
         "empty_take_grants_its_lease",
         "A take that finds nothing still writes a lease.",
         _MODEL,
-        (Edit(TxnEvaluator, "_take", "if names and op.ttl_ms", "if op.ttl_ms"),),
+        (
+            Edit(TxnEvaluator, "_take", "if names and op.ttl_ms", "if op.ttl_ms"),
+            # The table of handlers still has the original method.
+            Edit(
+                TxnEvaluator,
+                "_evaluate_branch",
+                "_HANDLERS[type(op)]",
+                "TxnEvaluator._take if type(op) is ops.Take else _HANDLERS[type(op)]",
+            ),
+        ),
     ),
     Mutant(
         "take_returns_current_values",
@@ -82,6 +92,12 @@ TAKE = (
         "A job that was running at a backup does not count as interrupted after the restore.",
         test_kept_keys.test_lease_keeps_its_keys_after_a_restore,
         (Edit(backup, "_add_leases", "keeping_leases.append(lease)", "pass"),),
+    ),
+    Mutant(
+        "backup_forgets_ended_leases",
+        "At an earlier restore point, a job that ran briefly does not count as interrupted.",
+        lambda _: test_keeping_leases.test_each_restore_point_has_the_leases_that_kept_their_keys(),
+        (Edit(backup, "_leases_used_by", "state.leases.recently_ended.get(lease)", "None"),),
     ),
     Mutant(
         "level_6_stores_the_kind_of_a_lease",

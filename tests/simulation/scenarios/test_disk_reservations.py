@@ -9,7 +9,7 @@ from dkv._protocol.schema import RawOp
 from dkv_actors.consensus.disk_reservations import DiskReservations
 from dkv_actors.core.limits import SPACE_AMPLIFICATION
 from dkv_actors.core.messages.messages import DiskSpaceChanged
-from tests.support.protocol.requests import execute_op, pick_follower, txn
+from tests.support.protocol.requests import execute_op, pick_follower, take, txn
 from tests.support.simulator.world import World
 
 LEASES = range(1, 7)
@@ -110,3 +110,10 @@ def test_new_leader_leaves_room_for_unapplied_entries_of_earlier_terms() -> None
     assert reserve(12, applied_index=9) is None
     assert reserve(13, applied_index=10) is Code.BUSY
     assert reserve(13, applied_index=11) is None
+
+
+def test_take_is_rejected_on_a_low_disk_even_if_it_would_find_nothing() -> None:
+    world = World(seed=1, names=["n1"])
+    leader = world.serve()
+    leave_available(world, 0)
+    assert execute_op(world, leader, txn(take())).code == "disk_low"

@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
+from dkv import lowlevel
 from dkv._limits import MAX_LEASE_ID, SEQUENCE_WINDOW
 from dkv._protocol import ops
 from dkv._protocol.txn import TxnBody
@@ -292,3 +293,22 @@ async def test_lease_that_is_too_large_for_a_transaction_is_revoked(port: PortFi
     with patch("dkv_actors.core.kv.entry_budget.MAX_IMPLICIT_KEYS", 20):
         await leases.revoke(port.call, pb.LeaseRevokeRequest(ID=7))
     assert (await leases.time_to_live(port.call, pb.LeaseTimeToLiveRequest(ID=7))).TTL == -1
+
+
+@with_port
+async def test_lease_of_a_take_looks_ordinary_but_its_end_is_a_put(port: PortFixture) -> None:
+    kv = port.kv
+    await kv.put("j/7", "job")
+    take = lowlevel.take(lowlevel.ops.Take(b"j/", b"m/", b"me", 7, 9_000))
+    revision = (await kv.txn(then=[take])).store_revision
+    reply = await leases.time_to_live(port.call, pb.LeaseTimeToLiveRequest(ID=7, keys=True))
+    assert (reply.grantedTTL, list(reply.keys)) == (9, [b"m/7"])
+    # The marker has the name of a lock's contender, until it loses its lease.
+    lock = port.client().lock("m")
+    assert await lock.acquire(0) is None
+    await leases.revoke(port.call, pb.LeaseRevokeRequest(ID=7))
+    assert await lock.acquire(0)
+    async with kv.watch("m/7", revision=revision + 1) as watch:
+        event = await watch.next()
+    assert event
+    assert (event.kind, event.value, event.lease) == ("put", b"", 0)

@@ -321,3 +321,12 @@ def test_restored_leases_keep_to_the_limit_and_leave_the_reserve(
             verify(finish(writer))
     else:
         assert len(verify(finish(writer)).header.leases) == len(ttls_s)
+
+
+def test_leases_do_not_keep_their_keys_in_etcds_format() -> None:
+    saved = HEADER._replace(feature_level=7, keeping_leases=(9,))
+    writer = SnapshotWriter(saved, export_access(ACCESS, True, []))
+    writer.add_leases(saved.leases)
+    writer.add_versions(VERSIONS)
+    header = verify(finish(writer)).header
+    assert (header.leases, header.keeping_leases) == (saved.leases, ())
