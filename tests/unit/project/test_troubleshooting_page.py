@@ -34,7 +34,9 @@ def read_string_literals() -> str:
 
 @pytest.mark.ci
 def test_quoted_messages_occur_in_source() -> None:
-    messages = "".join(re.findall(r"```text\n(.*?)```", PAGE, re.DOTALL)).splitlines()
+    table = PAGE.split("## Messages\n")[1].split("\n## ")[0]
+    first_cells = re.findall(r"^\| (.*?) \|", table, re.MULTILINE)
+    messages = re.findall(r"`(.*?)`", " ".join(first_cells))
     assert messages
     literals = read_string_literals()
     missing = []
