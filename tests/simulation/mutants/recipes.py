@@ -14,6 +14,7 @@ from dkv.recipes._work_queue.claim_lease import ClaimLease
 from dkv.recipes._work_queue.taker import Taker
 from dkv_actors.core.kv.take import KeyChooser
 from tests.simulation.mutants import Edit, Mutant
+from tests.simulation.recipes import busy_queue, queue_doubts
 from tests.simulation.recipes import test_interrupted_waits as interrupted_waits
 from tests.simulation.recipes.cache import CacheWorkload
 from tests.simulation.recipes.cancellation import cancel_clients
@@ -236,7 +237,7 @@ RECIPES = (
     Mutant(
         "undo_overtakes_cancelled_claim",
         "A cancelled claim is undone too early, and so counts as an attempt.",
-        lambda _seed: interrupted_waits.test_cancelled_claim_does_not_count_as_an_attempt(),
+        queue_doubts.check_cancelled_take_arrives_late,
         (Edit(ClaimLease, "_undo_unknown", "self.lease.undo", "self._kv.txn"),),
     ),
     Mutant(
@@ -286,8 +287,8 @@ RECIPES = (
     ),
     Mutant(
         "release_uses_an_attempt",
-        "An interrupted job becomes a dead letter because its worker is cancelled.",
-        FaultTest(WorkQueueWorkload, cancel_clients),
+        "An interrupted job becomes a dead letter because it is released.",
+        busy_queue.check_crashes_count_from_the_third,
         (Edit(Claim, "_build_undo", "self._has_counted", "False"),),
     ),
     Mutant(

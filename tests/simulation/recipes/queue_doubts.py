@@ -179,6 +179,57 @@ def check_uncertain_claims_interrupt_no_job(seed: int) -> None:
         assert not any(job.interrupted for job in scene.started)
 
 
+def check_cancelled_take_arrives_late(seed: int) -> None:
+    """An earlier write is as late, so the session still accepts the take after later writes."""
+    with create_scene(seed, ttl=600) as scene:
+        scene.put("job")
+        engine = scene.operator.engine
+        send = engine.send
+        engine.send = lambda *args: scene.world.after(300 * MS, partial(send, *args)) or True
+        scene.operator.start(scene.kv.delete("unrelated"))
+        scene.world.run(MS)
+        claim = scene.operator.start(scene.queue.claim())
+        scene.world.run(MS)
+        engine.send = send
+        scene.operator.loop.call_soon(claim.cancel)
+        scene.world.run(2 * SECOND)
+        assert scene.history(".claims/"), "the take has not arrived"
+        assert not scene.claim().interrupted
+
+
+def check_random_lost_replies_strand_no_job(seed: int) -> None:
+    """Requests really time out, and the node restarts. No job is interrupted, or booked twice."""
+    with create_scene(seed, ttl=30) as scene:
+        rng = scene.world.rng
+        scene.put("neighbour")
+        scene.add_jobs(150)
+
+        async def handle(job: AsyncJob) -> None:
+            await scene.record(job)
+            if job.text == "neighbour":
+                await hang(job)
+            await asyncio.sleep(rng.choice((0, 0.002, 0.1)))
+            if rng.random() < 0.3:
+                await job.release()
+            elif int(job.text) % 2:
+                await job.ack(Do.add("booked"))
+
+        process = scene.start_process("worker")
+        process.kv.timeout = 0.3
+        scene.start_worker(process, 6, handle)
+        scene.wait_for_starts(1)
+        process.engine.reply_loss = 0.2
+        scene.world.run(scene.world.random_int(0, 3 * SECOND))
+        scene.restart_node()
+        scene.world.run(5 * SECOND)
+        process.engine.reply_loss = 0.0
+        scene.world.run(10 * SECOND)
+        assert scene.run(scene.queue.count()) == 1, "a job is stuck"
+        assert scene.run(scene.kv.get("booked")).text == "75"
+        assert scene.started[0].remaining
+        assert not any(job.interrupted for job in scene.started)
+
+
 def check_own_acknowledgement_is_no_loss(seed: int) -> None:
     """The response is lost, and a renewal finds the lease gone before the retry succeeds."""
     with create_scene(seed) as scene:
