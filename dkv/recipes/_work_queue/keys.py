@@ -11,6 +11,7 @@ A job's value is in one of three *lanes*. Workers before dkv 2.0 know only the f
     NAME/.names/HASH/NUMBER   reserves a unique job's name
     NAME/.reasons/ID          in a dead-letter queue, why the job has failed
     NAME/.dead-letters/HASH   the name of a dead-letter queue other than the default
+    NAME/.imports/SOURCE      how far `dkvctl import` has got with a source's jobs
     NAME/.pause               an operator's pause
     NAME/.idle/LEASE          the lock on which idle workers wait
 

@@ -7,13 +7,16 @@ from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
+from dkv import lowlevel
 from dkv._pause import Pause, parse_pause
 from dkv._schedule_record import Attempt, Record, RunOutcome, parse_record
-from dkv.client import Client, Do, Item
+from dkv.client import Client, Do, Item, Outcome
 from dkv.client._locks.contenders import parse_lock_name
 from dkv.recipes._base import name_prefix
 from dkv.recipes._scheduled_task.keys import PAUSES, RUN_LOCK
 from dkv_services.formatting.text import escape, format_time_span
+
+DEFAULT_MAX_OVERDUE_S = 300
 
 JobOutcome = RunOutcome | Literal["skipped", "missing", "damaged"]
 
@@ -101,15 +104,25 @@ def read_job(kv: Client, name: bytes) -> JobStatus:
     Raises:
         RequestError: The name is empty, or the record or its lock could not be read.
     """
+    job: JobStatus = kv.txn(then=[build_job_read(name)]).results[0]
+    return job
+
+
+def build_job_read(name: bytes) -> Do:
+    """Return an operation whose result is the status of the job called `name`."""
     prefix = name_prefix(name)
     key = prefix[:-1]
+
+    def parse(outcome: Outcome) -> JobStatus:
+        item, locks, pauses = outcome.results
+        if item is None:
+            return JobStatus(key, "missing")
+        if (record := parse_record(item.value)) is None:
+            return JobStatus(key, "damaged")
+        return _build_status(key, record, _find_locks(locks.items), _find_pauses(pauses.items))
+
     listings = [Do.list(prefix + part, full=True) for part in (RUN_LOCK + b"/", PAUSES)]
-    item, locks, pauses = kv.txn(then=[Do.get(key), *listings]).results
-    if item is None:
-        return JobStatus(key, "missing")
-    if (record := parse_record(item.value)) is None:
-        return JobStatus(key, "damaged")
-    return _build_status(key, record, _find_locks(locks.items), _find_pauses(pauses.items))
+    return lowlevel.map_result(Do.txn(then=[Do.get(key), *listings]), parse)
 
 
 def _find_locks(items: Iterable[Item]) -> set[tuple[bytes, int]]:

@@ -16,12 +16,12 @@ from dkv.client import AsyncClient, Compacted, Denied, Invalid, RequestError
 from dkv.recipes._work_queue.keys import QueueKeys
 from dkv.recipes._work_queue.listing import list_jobs
 from dkv.recipes._work_queue.status import read_status
+from dkv_services.admin.scheduled_jobs import build_job_read
 from dkv_services.dashboard import job_rows
 from dkv_services.dashboard.job_search import FoundNames, JobSearch
 from dkv_services.dashboard.model import ClusterModel
 from dkv_services.dashboard.payloads import FailureRow, JobTables, QueueRow, ScheduleRow
 from dkv_services.dashboard.readable_ranges import ScanRange, fetch_readable_ranges
-from dkv_services.dashboard.schedule_read import build_job_read
 from dkv_services.formatting.json_values import to_json_value
 from dkv_services.formatting.text import escape
 

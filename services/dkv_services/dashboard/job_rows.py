@@ -6,9 +6,8 @@ from dkv._pause import Pause
 from dkv.recipes import JobInfo, QueueStatus
 from dkv.recipes._work_queue import check
 from dkv_services.admin import scheduled_jobs
-from dkv_services.admin.scheduled_jobs import JobStatus
+from dkv_services.admin.scheduled_jobs import DEFAULT_MAX_OVERDUE_S, JobStatus
 from dkv_services.dashboard.payloads import FailureRow, PauseSummary, QueueRow, ScheduleRow
-from dkv_services.dashboard.schedule_read import DEFAULT_MAX_OVERDUE_S
 from dkv_services.formatting.json_values import to_json_value
 from dkv_services.formatting.text import escape
 

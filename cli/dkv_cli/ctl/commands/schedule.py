@@ -13,7 +13,13 @@ from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_result, print_rows
 from dkv_cli.parameter_types import BYTES, DURATION, KEY
-from dkv_services.admin.scheduled_jobs import JobStatus, find_problems, list_jobs, read_job
+from dkv_services.admin.scheduled_jobs import (
+    DEFAULT_MAX_OVERDUE_S,
+    JobStatus,
+    find_problems,
+    list_jobs,
+    read_job,
+)
 from dkv_services.formatting.json_values import JsonObject
 from dkv_services.formatting.text import escape, format_count, format_time_span, format_timestamp
 
@@ -53,7 +59,7 @@ def list_schedules(global_options: GlobalOptions, prefix: bytes) -> None:
 @click.option(
     "--max-overdue",
     type=DURATION,
-    default="5m",
+    default=f"{DEFAULT_MAX_OVERDUE_S // 60}m",
     show_default=True,
     metavar="DURATION",
     help="How long a run may be due without starting.",

@@ -83,7 +83,7 @@ class _SourcePause(NamedTuple):
     timestamp_ms: int
 
 
-class _Batch:
+class _JobBatch:
     """The jobs of one transaction, and how many others it passes."""
 
     def __init__(self) -> None:
@@ -213,10 +213,10 @@ class QueueImporter:
                 "of one queue, add --doubtful-jobs skip, and otherwise --doubtful-jobs add",
             )
 
-    def _build_batches(self, history: ImportHistory) -> Iterator[_Batch]:
+    def _build_batches(self, history: ImportHistory) -> Iterator[_JobBatch]:
         """Yield each batch at the moment when `history.progress` ends with it."""
         skips_doubtful = self._options.doubtful_jobs is DoubtfulJobs.SKIP
-        batch = _Batch()
+        batch = _JobBatch()
         for keys, verdict in self._judge(history):
             if verdict is Verdict.IMPORTED:
                 batch.known_count += 1
@@ -228,14 +228,14 @@ class QueueImporter:
                 is_full = len(batch.jobs) == _MAX_BATCH_JOBS
                 if is_full or (batch.jobs and batch.size + size > MAX_MESSAGE_BYTES):
                     yield batch
-                    batch = _Batch()
+                    batch = _JobBatch()
                 batch.jobs.append(job)
                 batch.size += size
             history.progress.add(keys)
         if batch:
             yield batch
 
-    async def _commit(self, batch: _Batch, history: ImportHistory) -> bool:
+    async def _commit(self, batch: _JobBatch, history: ImportHistory) -> bool:
         if self._options.dry_run:
             were_added = [self._would_add(job.keys) for job in batch.jobs]
             await asyncio.sleep(0)  # Let Ctrl-C and the other queues through.

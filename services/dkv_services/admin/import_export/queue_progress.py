@@ -58,7 +58,7 @@ class Tally(Struct, omit_defaults=True):
             self.highest = max(self.highest, order)
 
 
-class Progress(Struct):
+class QueueProgress(Struct):
     """The value of a progress key."""
 
     jobs: Tally = msgspec.field(default_factory=Tally)
@@ -125,7 +125,7 @@ class ImportHistory:
             for start in range(0, len(tally.fingerprints), _HASH_BYTES)
         }
         self.key = progress_prefix(queue) + hash_name(b"/".join(digests))
-        self.progress = records.get(self.key, Progress())
+        self.progress = records.get(self.key, QueueProgress())
 
     @property
     def has_doubt(self) -> bool:
@@ -153,9 +153,9 @@ class ImportHistory:
             yield lane, counts[lane], job
 
 
-def _parse_progress(item: Item) -> Progress:
+def _parse_progress(item: Item) -> QueueProgress:
     try:
-        return msgspec.json.decode(item.value or b"", type=Progress)
+        return msgspec.json.decode(item.value or b"", type=QueueProgress)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         raise Invalid(
             Code.BAD_REQUEST,

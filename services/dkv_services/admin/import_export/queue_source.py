@@ -56,7 +56,7 @@ def strip_due(job_id: bytes) -> bytes:
     return job_id if parse_due(job_id) is None else job_id.partition(b"-")[2]
 
 
-class _Spool:
+class _ValueSpool:
     """Stores values by their offsets. Its methods raise `FileError`."""
 
     def __init__(self) -> None:
@@ -99,7 +99,7 @@ class SourceQueue:
         keys: The queue that is to receive it.
     """
 
-    def __init__(self, keys: QueueKeys, offsets: dict[bytes, int], spool: _Spool) -> None:
+    def __init__(self, keys: QueueKeys, offsets: dict[bytes, int], spool: _ValueSpool) -> None:
         self.keys = keys
         self._offsets = offsets
         self._spool = spool
@@ -166,7 +166,7 @@ class QueueCollector:
     """Collects the keys of all queues in a source."""
 
     def __init__(self) -> None:
-        self._spool = _Spool()
+        self._spool = _ValueSpool()
         # For each queue's prefix, the offsets of the values by what follows "NAME/.".
         self._offsets: defaultdict[bytes, dict[bytes, int]] = defaultdict(dict)
 
