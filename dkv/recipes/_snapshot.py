@@ -120,7 +120,7 @@ class CacheSnapshot(Mapping[str, T]):
 
     def values(self) -> ValuesView[T]:
         """Return the values, sorted by key."""
-        return _SnapshotValues(self)
+        return _SnapshotValues(self, self._table)
 
     def __repr__(self) -> str:
         # The values may be secrets.
@@ -130,10 +130,12 @@ class CacheSnapshot(Mapping[str, T]):
 class _SnapshotValues(ValuesView[T]):
     """A view that does not sort and look up the keys again for each iteration."""
 
-    _mapping: CacheSnapshot[T]
+    def __init__(self, snapshot: CacheSnapshot[T], table: CacheTable[T]) -> None:
+        super().__init__(snapshot)
+        self._table = table
 
     def __iter__(self) -> Iterator[T]:
-        return iter(self._mapping._table.sorted_values())
+        return iter(self._table.sorted_values())
 
 
 @dataclass(frozen=True)

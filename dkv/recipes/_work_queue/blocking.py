@@ -129,7 +129,7 @@ class _ThreadWorker(AsyncWorker):
     async def _handle(self, job: AsyncJob, claim: Claim) -> None:
         blocking_job = Job(self._background, job)
         function = partial(self._call_function, blocking_job)
-        log = partial(self._log_failure, job)
+        log = partial(self._log_failure, job, claim)
         while (call := self._thread_retry.attempt(self._threads.start, function, log)) is None:
             await self._thread_retry.pause()
             if self._is_closed or not claim.remaining:

@@ -156,7 +156,7 @@ class Claim:
         """Prepare to run the job. Return False, and end the claim, if it may not run after all."""
         try:
             if self.is_exhausted:
-                # The last failure's own reason is already stored, unless that was a crash.
+                # Without a crash, an earlier move was rejected, and its reason is not known.
                 reason = Reason(dead_letters.INTERRUPTED) if self.crashes else None
                 await self._move_to_dead_letters(self.failures, reason)
             elif self.was_interrupted:
@@ -280,17 +280,16 @@ class Claim:
         queue = self.policy.dead_letter_queue
         letter = keys.as_dead_letter(queue, self.revision, failures)
         move = f"{keys.description} to dead-letter queue {queue.name!r}"
+        reason = reason and replace(reason, time_ms=self._clock.now_ms())
         try:
             await dead_letters.register_queue(self._kv, keys.queue, queue)
-            if reason:
-                reason = replace(reason, time_ms=self._clock.now_ms())
-                await dead_letters.record_reason(self._kv, self.held, letter, reason)
+            if await dead_letters.move_with_reason(
+                self._kv, partial(self._move, letter), letter, reason
+            ):
+                logger.error("moved %s: attempt %d failed or was interrupted", move, failures)
         except asyncio.CancelledError:
             await self.release()
             raise
-        try:
-            if await self._move(letter):
-                logger.error("moved %s: attempt %d failed or was interrupted", move, failures)
         except Rejected as error:
             logger.error("cannot move %s, and will try again later: %s", move, error)
             delay = max(self.policy.delay_after(failures), _MIN_DELAY_AFTER_REJECTION_S)

@@ -4,13 +4,15 @@ Both are writes of their own, which the storage quota rejects. In one transactio
 move, a reason could take the place of the job's claim in the quota's margin, and keep it for good.
 """
 
+import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from traceback import walk_tb
 
 import msgspec
 from msgspec import Struct
 
-from dkv.client import AsyncClient, Compare, Do, If, RequestError
+from dkv.client import AsyncClient, Do, If, RequestError
 from dkv.recipes._base import to_bytes
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, hash_name
 
@@ -52,12 +54,27 @@ def parse_reason(value: bytes) -> Reason:
     return Reason()
 
 
-async def record_reason(kv: AsyncClient, held: Compare, letter: JobKeys, reason: Reason) -> None:
-    """Store the reason of a job that is about to become a dead letter, if that is possible."""
+async def move_with_reason(
+    kv: AsyncClient, move: Callable[[], Awaitable[bool]], letter: JobKeys, reason: Reason | None
+) -> bool:
+    """Return the result of `move`, and store the reason if the letter has arrived."""
+    if not reason:
+        return await move()
     assert letter.reason
-    reason = msgspec.structs.replace(reason, host=_printable(reason.host))
-    with suppress(RequestError):
-        await kv.txn([held], [Do.put(letter.reason, msgspec.json.encode(reason))])
+    value = msgspec.json.encode(msgspec.structs.replace(reason, host=_printable(reason.host)))
+    put = Do.put(letter.reason, value)
+
+    async def record() -> bool:
+        """Return whether the reason needs no second try."""
+        with suppress(RequestError):
+            return bool(await kv.txn([If.exists(letter.job)], [put]))
+        return True
+
+    # The two writes usually share a message, so that nobody sees the letter without its reason.
+    is_moved, is_recorded = await asyncio.gather(move(), record())
+    if is_moved and not is_recorded:
+        await record()
+    return is_moved
 
 
 async def register_queue(kv: AsyncClient, queue: QueueKeys, dead_letters: QueueKeys) -> None:

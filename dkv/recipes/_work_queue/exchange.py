@@ -1,4 +1,4 @@
-"""`Exchange`: acknowledges a worker's finished jobs, and claims their successors, in one write.
+"""`JobExchange`: acknowledges a worker's finished jobs, and claims their successors, in one write.
 
 Jobs that finish while a write is in flight share the next one. A write is all or nothing. If it
 fails, each job sends its own acknowledgement, which finds out what applies to that job.
@@ -11,14 +11,14 @@ from dkv import lowlevel
 from dkv.client import Compare, Do, Rejected, RequestError
 from dkv.recipes._work_queue.claim import Claim
 from dkv.recipes._work_queue.claim_lease import LeaseSource
-from dkv.recipes._work_queue.taker import Batch, Taker
+from dkv.recipes._work_queue.taker import JobBatch, Taker
 
 _MAX_OPERATIONS = 120  # With those of one more job, and two takes, this fits into a transaction.
 # With two, the node applies one write while the worker runs the jobs of the other.
 _MAX_IN_FLIGHT = 2
 
 
-class Exchange:
+class JobExchange:
     """The acknowledgements of one worker.
 
     Args:
@@ -35,7 +35,7 @@ class Exchange:
         leases: LeaseSource,
         concurrency: int,
         wants_successors: Callable[[], bool],
-        replace: Callable[[list[Claim], Batch | None], None],
+        replace: Callable[[list[Claim], JobBatch | None], None],
     ) -> None:
         self._kv = taker.context.kv
         self._taker = taker

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dkv import _timers, lowlevel
 from dkv.client import Compacted, Event
 from dkv.recipes._work_queue.keys import QueueKeys
-from dkv.recipes._work_queue.taker import Batch, Taker, wake_time
+from dkv.recipes._work_queue.taker import JobBatch, Taker, wake_time
 
 # After this long, a holder passes the lock on with its next job, even if it has more free slots.
 # That spreads a light load over the workers, without two more writes for every job.
@@ -31,7 +31,7 @@ def time_left(deadline: float) -> float | None:
 
 async def take_in_turn(
     taker: Taker,
-    take: Callable[[], Awaitable[Batch]],
+    take: Callable[[], Awaitable[JobBatch]],
     wants_jobs: Callable[[], object],
     deadline: float = math.inf,
 ) -> None:
@@ -72,7 +72,7 @@ def _may_hold_lock(taker: Taker) -> bool:
     return not taker.context.clock.skew_ms and not taker.is_paused
 
 
-async def _wait_for_change(taker: Taker, batch: Batch, deadline: float) -> None:
+async def _wait_for_change(taker: Taker, batch: JobBatch, deadline: float) -> None:
     """Return when a job may have become available since a batch, or at the deadline."""
     kv = taker.context.kv
     keys = taker.context.keys

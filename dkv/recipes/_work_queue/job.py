@@ -109,10 +109,16 @@ class AsyncJob(BaseJob):
         lost: An `asyncio.Event` that is set if the claim expires.
     """
 
-    def __init__(self, client: AsyncClient, claim: Claim) -> None:
+    def __init__(
+        self,
+        client: AsyncClient,
+        claim: Claim,
+        ack_in_batch: Callable[[Claim], Awaitable[None]] | None = None,
+    ) -> None:
         super().__init__(claim)
         self.lost = claim.lost
         self._kv = client
+        self._ack_in_batch = ack_in_batch
         self._ack_operations: Sequence[Do] = ()
         # A concurrent `ack` would mistake the first one's success for the loss of the claim.
         self._ack_lock = asyncio.Lock()
@@ -224,13 +230,6 @@ class AsyncJob(BaseJob):
         elif not self._claim.has_ended and not self._claim.is_inherited:
             await self._finish()
 
-    @property
-    def _is_left_to_its_block(self) -> bool:
-        """Whether the end of the block would only call `ack`, without operations."""
-        claim = self._claim
-        is_plain = not self._unfinished_calls and not self._has_failed_call
-        return is_plain and not claim.is_cancelled and claim.remaining > 0
-
     async def _finish(self) -> None:
         """End a claim that has outlasted its block."""
         if self._has_failed_call:
@@ -239,9 +238,13 @@ class AsyncJob(BaseJob):
             await self.retry()
             return
         try:
-            await self.ack()
+            if self._ack_in_batch and self.remaining:
+                await self._ack_in_batch(self._claim)
+            if not self._claim.is_acknowledged:
+                await self.ack()
         finally:
-            await self.release()
+            if not self._claim.has_ended:
+                await self.release()
 
     def _track_call(
         self, method: Callable[..., Awaitable[None]], /, *args: object, **kwargs: object

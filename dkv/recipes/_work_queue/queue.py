@@ -28,7 +28,7 @@ from dkv.recipes._work_queue.job import AsyncJob
 from dkv.recipes._work_queue.keys import QueueKeys
 from dkv.recipes._work_queue.producer import build_put, find_due_ms, put_plain
 from dkv.recipes._work_queue.retry_policy import RetryPolicy, check_delay
-from dkv.recipes._work_queue.taker import Batch, Taker
+from dkv.recipes._work_queue.taker import JobBatch, Taker
 from dkv.recipes._work_queue.worker import AsyncWorker
 
 _QueueT = TypeVar("_QueueT")
@@ -229,7 +229,7 @@ class AsyncWorkQueue(AsyncQueueAdmin):
         """Claim a job, or none at the deadline. It is up to the caller to start the attempt."""
         claims: list[Claim] = []
 
-        async def take() -> Batch:
+        async def take() -> JobBatch:
             batch = await self._taker.take(self._leases, 1)
             claims.extend(batch.claims)
             self._pause.record_success()

@@ -10,6 +10,9 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from msgspec import Struct
+from msgspec.structs import replace
+
 from dkv import lowlevel
 from dkv._pause import Pause, parse_pause
 from dkv.client import Code, Compare, Do, If, Item, Outcome, Rejected, Uncertain
@@ -34,7 +37,7 @@ class _Cursor(NamedTuple):
 _START = _Cursor()
 
 
-class Batch(NamedTuple):
+class JobBatch(Struct, frozen=True):
     """The outcome of a request for jobs.
 
     Attributes:
@@ -75,9 +78,9 @@ class Taker:
             datetime.fromtimestamp(self._clock.now_ms() / 1_000, UTC)
         )
 
-    async def take(self, leases: LeaseSource, count: int) -> Batch:
+    async def take(self, leases: LeaseSource, count: int) -> JobBatch:
         """Claim up to `count` jobs. There are none only if no job is available."""
-        first: Batch | None = None
+        first: JobBatch | None = None
         cursor = _START
         while True:
             if self.is_paused and (paused := await self._read_pause()):
@@ -93,7 +96,7 @@ class Taker:
             if batch:
                 first = first or batch
                 if batch.claims or not batch.has_more:
-                    return batch._replace(revision=first.revision)
+                    return replace(batch, revision=first.revision)
                 cursor = batch.cursor
 
     async def exchange(
@@ -103,7 +106,7 @@ class Taker:
         when: Sequence[Compare] = (),
         then: Sequence[Do] = (),
         cursor: _Cursor = _START,
-    ) -> Batch | None:
+    ) -> JobBatch | None:
         """Send a transaction that ends by claiming up to `count` jobs.
 
         Returns:
@@ -134,7 +137,7 @@ class Taker:
         when: Sequence[Compare],
         then: Sequence[Do],
         cursor: _Cursor,
-    ) -> Batch | None:
+    ) -> JobBatch | None:
         sent_ms = self._clock.local_ms()
         step = -1 if self._is_due_first else 1
         takes = self._build_takes(lease, count, sent_ms, cursor)[::step]
@@ -159,7 +162,7 @@ class Taker:
         due_ms = parse_due(delayed.next) if delayed.next else None
         has_due = due_ms is not None and due_ms <= sent_ms and self._clock.skew_ms <= 0
         self._is_due_first = has_due and step == 1
-        return Batch(
+        return JobBatch(
             claims,
             revision,
             has_more=has_due or waiting.next is not None,
@@ -199,14 +202,14 @@ class Taker:
         until = self._pause.until if self._pause else None
         return round(until.timestamp() * 1_000) if until else 0
 
-    async def _read_pause(self) -> Batch | None:
+    async def _read_pause(self) -> JobBatch | None:
         """Return the outcome of a request for jobs if the queue is still paused, or else None."""
         outcome = await self._kv.txn(then=[Do.get(self._keys.pause)], consistency="linearizable")
         self._note_pause(outcome.results[0])
         if not self._pause or not self.is_paused:
             return None
         wake_ms = self._pause_end_ms + self._clock.skew_ms + 1 if self._pause.until else math.inf
-        return Batch([], outcome.store_revision, wake_at=wake_ms / 1_000, is_paused=True)
+        return JobBatch([], outcome.store_revision, wake_at=wake_ms / 1_000, is_paused=True)
 
     def _note_pause(self, item: Item | None) -> None:
         self._pause = parse_pause(item) if item else None

@@ -34,11 +34,11 @@ from dkv.recipes._base import (
 from dkv.recipes._work_queue.claim import Claim
 from dkv.recipes._work_queue.claim_lease import BRIEF_WAIT_S, LeaseSource
 from dkv.recipes._work_queue.dead_letters import describe_failure, register_queue
-from dkv.recipes._work_queue.exchange import Exchange
+from dkv.recipes._work_queue.exchange import JobExchange
 from dkv.recipes._work_queue.feature_level import explain_level, require_level
 from dkv.recipes._work_queue.idle import take_in_turn
 from dkv.recipes._work_queue.job import AsyncJob, is_tracked_call
-from dkv.recipes._work_queue.taker import Batch, Taker
+from dkv.recipes._work_queue.taker import JobBatch, Taker
 
 # Unlike a call of `claim`, a worker also outlasts these, which only an operator can cure.
 _CURABLE_CODES = (Code.LEASE_LIMIT_EXCEEDED, Code.UNSUPPORTED)
@@ -75,7 +75,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
         kv, keys, ttl, _policy, _clock = self._taker.context
         self._variables = copy_context()
         self._leases = LeaseSource(kv, keys, ttl, reuses=True)
-        self._exchange = Exchange(
+        self._exchange = JobExchange(
             self._taker, self._leases, self._concurrency, self._is_claiming, self._replace_jobs
         )
         self._jobs: dict[asyncio.Task[None], Claim] = {}
@@ -130,13 +130,13 @@ class AsyncWorker(AsyncBackgroundRecipe):
             self._is_drained = False
             await self._pause.after(error)
 
-    async def _take(self) -> Batch:
+    async def _take(self) -> JobBatch:
         batch = await self._taker.take(self._leases, self._count_free_slots())
         self._pause.record_success()
         self._replace_jobs([], batch)
         return batch
 
-    def _replace_jobs(self, finished: list[Claim], batch: Batch | None) -> None:
+    def _replace_jobs(self, finished: list[Claim], batch: JobBatch | None) -> None:
         self._slots.difference_update(finished)
         self._is_drained = batch is not None and not batch.has_more
         for claim in batch.claims if batch else ():
@@ -219,7 +219,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
     async def _process(self, claim: Claim) -> None:
         if not await claim.start_attempt():
             return
-        job = AsyncJob(self._kv, claim)
+        job = AsyncJob(self._kv, claim, self._exchange.acknowledge)
         claim.observe_loss(lambda: logger.warning("lost the claim of %r", job))
         try:
             async with job:
@@ -229,15 +229,13 @@ class AsyncWorker(AsyncBackgroundRecipe):
                     if not is_failure(error):
                         raise
                     if not isinstance(error, LoggedFailure):
-                        self._log_failure(job, error)
+                        self._log_failure(job, claim, error)
                     await job.retry()
-                if job._is_left_to_its_block:
-                    await self._exchange.acknowledge(claim)
         except DkvError as error:
             logger.warning("%s cannot finish %r: %s", self._description, job, error)
 
-    def _log_failure(self, job: AsyncJob, error: BaseException) -> None:
-        job._claim.failure = describe_failure(error)
+    def _log_failure(self, job: AsyncJob, claim: Claim, error: BaseException) -> None:
+        claim.failure = describe_failure(error)
         logger.error("%r failed", job, exc_info=to_exc_info(error))
 
     async def _handle(self, job: AsyncJob, claim: Claim) -> None:

@@ -5,7 +5,7 @@ from dkv.recipes._work_queue import cancel, dead_letters, idle, producer
 from dkv.recipes._work_queue.claim import Claim
 from dkv.recipes._work_queue.claim_lease import ClaimLease
 from dkv.recipes._work_queue.clock import QueueClock
-from dkv.recipes._work_queue.exchange import Exchange
+from dkv.recipes._work_queue.exchange import JobExchange
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys
 from dkv.recipes._work_queue.taker import Taker
 from dkv_actors.core.kv.take import KeyChooser
@@ -89,7 +89,7 @@ QUEUE_OPTIONS = (
         "known_pause_stops_no_exchange",
         "A worker that has seen a pause still takes the successors of its jobs.",
         queue_timing.check_pause_stops_a_busy_worker,
-        (Edit(Exchange, "_send", "not self._taker.is_paused", "True"),),
+        (Edit(JobExchange, "_send", "not self._taker.is_paused", "True"),),
     ),
     Mutant(
         "paused_worker_misses_the_resumption",
@@ -204,7 +204,7 @@ QUEUE_OPTIONS = (
         "exchange_keeps_the_name",
         "A name stays taken after a worker has acknowledged its job.",
         queue_options.check_name_is_freed_with_its_job,
-        (Edit(Exchange, "_send_some", "claim.keys.name", "None"),),
+        (Edit(JobExchange, "_send_some", "claim.keys.name", "None"),),
     ),
     Mutant(
         "cancel_keeps_the_name",

@@ -316,8 +316,8 @@ def check_own_retry_is_no_acknowledgement(seed: int) -> None:
 
 
 def check_cancelled_failure_frees_its_job(seed: int) -> None:
-    """The cancellation comes while the dead letter's reason is written."""
-    with create_scene(seed, max_attempts=1) as scene:
+    """The cancellation comes while the dead-letter queue is registered."""
+    with create_scene(seed, max_attempts=1, dead_letter_queue="failed") as scene:
         scene.put("job")
         job = scene.claim()
         intercept_write(scene.operator, lambda _send: asyncio.sleep(60))
