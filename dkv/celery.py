@@ -4,7 +4,7 @@
 
 Each entry of `beat_schedule` becomes a scheduled task, whose function sends the entry's task to
 the broker. The tasks run on the client's background thread, and take turns to use two more threads
-that send. docs/reference/recipes.md lists the settings, and the differences from plain beat.
+that send. docs/celery.md lists the settings, and the differences from plain beat.
 """
 
 import asyncio

@@ -14,6 +14,8 @@ subtrees:
       - file: docs/service-discovery
       - file: docs/locks
       - file: docs/leader-election
+      - file: docs/celery
+      - file: docs/operating-schedules
       - file: docs/work-queues
       - file: docs/operating-queues
       - file: docs/watches
@@ -76,7 +78,6 @@ subtrees:
           - file: docs/reference/errors
           - file: docs/reference/testing
           - file: docs/reference/lowlevel
-      - file: docs/reference/guarantees
       - file: docs/reference/dashboard
       - file: docs/operations/reference
       - file: docs/limits

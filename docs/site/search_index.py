@@ -29,7 +29,6 @@ PAGE_WEIGHTS = {
     "docs/reference/client": 0.45,
     "docs/reference/dkv": 0.7,
     "docs/reference/errors": 0.5,
-    "docs/reference/guarantees": 0.6,
     "docs/reference/testing": 0.4,
     "docs/releasing": 0.5,
 }

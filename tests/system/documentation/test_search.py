@@ -47,7 +47,7 @@ EXPECTED_PAGES = {
     "helm": "kubernetes",
     "hardware requirements": "operations/tuning",
     "how do I rotate a certificate": "certificates",
-    "celery": "run-once",
+    "celery": "celery",
     "django": "run-once",
     "ran twice": "run-once",
     "django settings": "dynamic-configuration",

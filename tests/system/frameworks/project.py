@@ -64,15 +64,15 @@ class Replica:
 
 
 class Project(ExitStack):
-    """A new Django project with an app called `shop`, to which a page's examples are added.
+    """A new Django project with an app called `shop`, to which the examples of pages are added.
 
     Attributes:
-        terminal: Runs the page's `console` blocks as the cluster's admin.
+        terminal: Runs the first page's `console` blocks as the cluster's admin.
         environment: The variables of the replicas, which have no access to the admin's context.
         replicas: All replicas that have been started.
     """
 
-    def __init__(self, local: Local, page: str) -> None:
+    def __init__(self, local: Local, page: str, *other_pages: str) -> None:
         super().__init__()
         self.local = local
         self.directory = local.directory
@@ -81,17 +81,19 @@ class Project(ExitStack):
             "HOME": str(self.directory),
         }
         self.replicas: list[Replica] = []
-        self._text = (DOCS / page).read_text()
+        self._text = "".join((DOCS / each).read_text() for each in (page, *other_pages))
         self.run("python -m django startproject mysite . && python manage.py startapp shop")
         self.add_setting('INSTALLED_APPS += ["shop"]')
         self.terminal = self.enter_context(local.terminal(page))
+        for other_page in other_pages:
+            local.terminal(other_page).close()  # This saves the page's programs.
 
     def add_setting(self, line: str) -> None:
         with (self.directory / "mysite/settings.py").open("a") as settings:
             print(line, file=settings)
 
     def block(self, text: str) -> str:
-        """Return the page's one `sh` or `text` block that contains `text`."""
+        """Return the one `sh` or `text` block that contains `text`."""
         blocks: list[str] = re.findall(r"```(?:sh|text)\n(.*?)\n```", self._text, re.DOTALL)
         (block,) = (block for block in blocks if text in block)
         return block

@@ -1,4 +1,4 @@
-"""The examples of docs/run-once.md run each job once, and make up the runs that were missed."""
+"""The examples of the guides to schedules run each job once, and make up the missed runs."""
 
 import json
 import os
@@ -85,7 +85,7 @@ GEVENT_PATCHES = "from gevent import monkey; monkey.patch_all()\n"
 @pytest.fixture
 def project(local: Local) -> Iterator[Project]:
     """A project whose replicas connect as the user that the page creates."""
-    with Project(local, "run-once.md") as project:
+    with Project(local, "run-once.md", "celery.md", "operating-schedules.md") as project:
         (project.directory / "shop/__init__.py").write_text(SHOP)
         project.terminal.run_until()
         bundle = project.run(f"{project.block('export')}; printenv DKVCTL_BUNDLE")
