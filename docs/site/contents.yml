@@ -78,7 +78,6 @@ subtrees:
           - file: docs/reference/errors
           - file: docs/reference/testing
           - file: docs/reference/lowlevel
-      - file: docs/reference/dashboard
       - file: docs/operations/reference
       - file: docs/limits
       - file: docs/protocol
