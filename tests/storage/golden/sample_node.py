@@ -22,14 +22,15 @@ from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
 from tests.support.protocol.access import grant_op, remove_op
 from tests.support.protocol.raw_client import RawClient, RawConnection, expect_ok, open_session
-from tests.support.protocol.requests import txn
+from tests.support.protocol.requests import take, txn
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 FILES = ("log.db", "state.db", "watermark")
 COMPACTED_REVISION = 12  # The oldest revision that can still be read.
 RETRIED_WRITE = ("put", b"in a session", b"once")
 # The keys of each lease, by lease id.
-LEASES = {1: [], 2**62 - 1: [b"leased/1", b"leased/2"]}
+LEASE_WITH_KEYS = 2**62 - 1
+LEASES = {1: [], LEASE_WITH_KEYS: [b"leased/1", b"leased/2"]}
 LEASE_TTL_MS = 86_400_000
 
 
@@ -48,6 +49,7 @@ def record_node(scratch: Path, directory: Path) -> dict[str, Any]:
             "session": _open_session(cluster),
             "exchanges": _write_leases_and_txns(cluster),
             "access": _write_access_rules(cluster),
+            "kept_key_count": 2,
         }
         with cluster.client() as kv:
             expected |= read_contents(kv)
@@ -87,9 +89,11 @@ def _write_leases_and_txns(cluster: Cluster) -> list[dict[str, Any]]:
             and page tokens, which a client may hold across an upgrade.
     """
     with connect(cluster) as connection:
-        for lease, keys in (*LEASES.items(), (3, [b"revoked"])):
-            puts = [("put", key, b"v", None, lease) for key in keys]
-            expect_ok(connection.send(txn(("lease_grant", lease, LEASE_TTL_MS), *puts)))
+        grants = [("lease_grant", lease, LEASE_TTL_MS) for lease in (1, 3)]
+        jobs = [("put", key, b"v") for key in (b"j/1", b"j/2")]
+        expect_ok(connection.send(txn(*grants, *jobs, ("put", b"revoked", b"v", None, 3))))
+        marking = take(LEASE_WITH_KEYS, markers=b"leased/", ttl_ms=LEASE_TTL_MS, limit=2)
+        expect_ok(connection.send(txn(marking)))
         expect_ok(connection.send(("lease_revoke", 3)))
         _versions, token, *_ = expect_ok(connection.request("history", key=b"key/3", limit=1))
         session_txn = txn(("add", b"sum", -2), ("list", b"key/", b"", 7), ("delete", b"key/7"))

@@ -126,7 +126,15 @@ def test_node_serves_recorded_data_directory(release: Path, tmp_path: Path) -> N
         assert sample_node.send_session_write(cluster, session["session"]) == session["response"]
         with cluster.client() as kv:  # The retry must not have been executed again.
             assert kv.put(b"new", b"v").mod_revision == expected["revision"] + 1
+        check_end_of_lease(cluster, expected)
         assert cluster.stop() == {"n1": 0}
+
+
+def check_end_of_lease(cluster: Cluster, expected: dict[str, Any]) -> None:
+    """From dkv 2.0 on, the recorded lease keeps its keys."""
+    with cluster.client() as kv:
+        assert kv.lease_revoke(sample_node.LEASE_WITH_KEYS) == 2
+        assert kv.count("leased/") == expected.get("kept_key_count", 0)
 
 
 def check_leases_and_txns(cluster: Cluster, exchanges: list[dict[str, Any]]) -> None:
@@ -187,7 +195,8 @@ def test_backup_and_export_restore_the_same_keys(release: Path, tmp_path: Path) 
             nonempty_leases = {lease: keys for lease, keys in sample_node.LEASES.items() if keys}
             assert sample_node.read_leases(cluster) == (nonempty_leases)
             check_access_rules(cluster, release)
-            assert kv.delete_prefix(b"") == len(restored) > 1
+            check_end_of_lease(cluster, json.loads((release / "expected.json").read_text()))
+            assert kv.delete_prefix(b"") > 1
             run_dkvctl(cluster, "import", str(release / "export.jsonl"))
             for key in chain(*nonempty_leases.values()):  # An export omits leased keys.
                 restored.pop(key, None)
