@@ -5,7 +5,7 @@ from dkv.recipes import AsyncWorker
 from dkv.recipes._work_queue import ack_outcome
 from dkv.recipes._work_queue.claim import Claim
 from dkv.recipes._work_queue.claim_lease import ClaimLease
-from dkv.recipes._work_queue.exchange import Exchange
+from dkv.recipes._work_queue.exchange import JobExchange
 from dkv.recipes._work_queue.taker import Taker
 from dkv_actors.core.kv.take import KeyChooser
 from tests.simulation.mutants import Edit, Mutant
@@ -31,7 +31,7 @@ BUSY_QUEUE = (
         "acknowledgement_takes_no_successor",
         "A worker needs one write to acknowledge a job, and another to take the next.",
         busy_queue.check_worker_needs_one_write_per_job,
-        (Edit(Exchange, "_send", "self._wants_successors()", "False"),),
+        (Edit(JobExchange, "_send", "self._wants_successors()", "False"),),
     ),
     Mutant(
         "each_take_grants_a_lease",
@@ -43,19 +43,19 @@ BUSY_QUEUE = (
         "finished_jobs_share_no_write",
         "Each job is acknowledged in a write of its own.",
         busy_queue.check_finished_jobs_share_a_write,
-        (Edit(Exchange, "_send_some", "self._max_jobs", "1"),),
+        (Edit(JobExchange, "_send_some", "self._max_jobs", "1"),),
     ),
     Mutant(
         "exchange_exceeds_a_transaction",
         "A worker with many slots builds exchanges that have too many operations.",
         busy_queue.check_more_slots_than_a_transaction_has_operations,
-        (Edit(Exchange, "_send_some", "_MAX_OPERATIONS", "10_000"),),
+        (Edit(JobExchange, "_send_some", "_MAX_OPERATIONS", "10_000"),),
     ),
     Mutant(
         "exchange_takes_a_spare_job",
         "An exchange takes more jobs than it acknowledges.",
         busy_queue.check_worker_holds_no_more_jobs_than_its_concurrency,
-        (Edit(Exchange, "_send", "len(claims)", "len(claims) + 1"),),
+        (Edit(JobExchange, "_send", "len(claims)", "len(claims) + 1"),),
     ),
     Mutant(
         "exchange_removes_a_rivals_job",
@@ -67,7 +67,7 @@ BUSY_QUEUE = (
         "closing_worker_takes_successors",
         "A worker that is shutting down takes jobs, only to release them.",
         busy_queue.check_closing_worker_takes_no_successor,
-        (Edit(Exchange, "_send", "self._wants_successors()", "True"),),
+        (Edit(JobExchange, "_send", "self._wants_successors()", "True"),),
     ),
     Mutant(
         "worker_claims_one_job_at_a_time",
@@ -260,13 +260,20 @@ BUSY_QUEUE = (
         "uncertain_exchange_is_a_success",
         "A worker forgets jobs whose acknowledgement may not have been applied.",
         queue_doubts.check_uncertain_exchange_frees_the_successor,
-        (Edit(Exchange, "_send", "claim.may_be_acknowledged = True", "claim.mark_acknowledged()"),),
+        (
+            Edit(
+                JobExchange,
+                "_send",
+                "claim.may_be_acknowledged = True",
+                "claim.mark_acknowledged()",
+            ),
+        ),
     ),
     Mutant(
         "uncertain_exchange_is_a_failure",
         "A worker takes its own acknowledgement for the loss of the claim.",
         queue_doubts.check_uncertain_exchange_frees_the_successor,
-        (Edit(Exchange, "_send", "claim.may_be_acknowledged = True", "pass"),),
+        (Edit(JobExchange, "_send", "claim.may_be_acknowledged = True", "pass"),),
     ),
     Mutant(
         "uncertain_release_is_not_repeated",

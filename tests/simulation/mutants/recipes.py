@@ -232,7 +232,7 @@ RECIPES = (
         "revocation_overtakes_cancelled_grant",
         "A cancelled `acquire` revokes its lease too early, and takes the lock for nobody.",
         lambda _seed: interrupted_waits.test_cancelled_call_leaves_nothing_held("lock"),
-        (Edit(AsyncLease, "_grant", "self._driver.barrier", "0"),),
+        (Edit(AsyncLease, "_transact", "self._driver.barrier", "0"),),
     ),
     Mutant(
         "undo_overtakes_cancelled_claim",
