@@ -142,7 +142,7 @@ def test_web_job_survives_a_crash_and_a_deployment(
     replicas = [start_gunicorn(project, port, options) for port in ports]
     killed = wait_for("started the report", replicas)
     killed.kill_host()
-    project.run(project.block("delete --prefix"))  # This saves waiting for the TTL.
+    project.run(project.block(".running/ --yes"))  # This saves waiting for the TTL.
 
     survivor = wait_for("started the report", [r for r in replicas if r is not killed])
     survivor.process.terminate()
