@@ -38,6 +38,7 @@ def test_readme_examples(examples: ExampleRunner) -> None:
     examples.extract("../README.md")
     assert examples.run("example.py") == ["generating the report"]
     assert examples.kv.get("config/workers").value == b"8"
+    assert examples.run("emails.py") == ["sending welcome, Ada"]
 
     # With this record, a run has been missed, so it is due at once.
     past = "2020-01-01T00:00:00Z"
@@ -49,7 +50,7 @@ def test_readme_examples(examples: ExampleRunner) -> None:
 @pytest.mark.posix("needs SIGTERM")
 def test_readme_job_finishes_its_run_on_sigterm(examples: ExampleRunner, tmp_path: Path) -> None:
     examples.extract("../README.md")
-    examples.unused.remove("example.py")
+    examples.unused -= {"example.py", "emails.py"}
     program = tmp_path / "nightly.py"
     text = program.read_text().replace("0 4 * * *", "* * * * * *")
     text = text.replace("cron=", "shutdown_timeout=0, seconds_first=True, cron=")
