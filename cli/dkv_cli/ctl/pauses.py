@@ -7,7 +7,7 @@ import click
 from dkv._pause import Pause
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import DURATION
-from dkv_services.formatting.json_values import JsonObject
+from dkv_services.formatting.json_values import JsonObject, to_unix_ms
 from dkv_services.formatting.text import escape, format_time_span, format_timestamp
 
 duration_option = click.option(
@@ -21,7 +21,7 @@ duration_option = click.option(
 
 def print_paused(output_format: str, name: bytes, pause: Pause) -> None:
     """Print the result of `pause`."""
-    until_ms = to_ms(pause.until)
+    until_ms = to_unix_ms(pause.until)
     end = "it is resumed" if until_ms is None else format_timestamp(until_ms)
     result = {"name": name} | pause_to_json(pause)
     print_result(output_format, result, f"paused {escape(name)} until {end}")
@@ -37,8 +37,8 @@ def pause_to_json(pause: Pause) -> JsonObject:
     """Return a pause for the JSON formats."""
     return {
         "author": pause.author,
-        "since_ms": to_ms(pause.since),
-        "until_ms": to_ms(pause.until),
+        "since_ms": to_unix_ms(pause.since),
+        "until_ms": to_unix_ms(pause.until),
     }
 
 
@@ -46,8 +46,3 @@ def format_pause(pause: Pause, now: datetime) -> str:
     """Describe a pause in a table's cell."""
     left = format_time_span((pause.until - now).total_seconds()) if pause.until else None
     return f"paused by {pause.author}, " + (f"ends in {left}" if left else "no end")
-
-
-def to_ms(time: datetime | None) -> int | None:
-    """Return a time as Unix milliseconds."""
-    return round(time.timestamp() * 1_000) if time else None

@@ -7,10 +7,10 @@ from datetime import UTC, datetime
 
 from dkv.recipes import JobInfo, JobReport, QueueHealth, QueueStatus
 from dkv.recipes._base import to_bytes
-from dkv_cli.ctl.pauses import format_pause, pause_to_json, to_ms
+from dkv_cli.ctl.pauses import format_pause, pause_to_json
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows, print_warning
-from dkv_services.formatting.json_values import JsonObject
+from dkv_services.formatting.json_values import JsonObject, to_unix_ms
 from dkv_services.formatting.text import escape, format_count, format_time_span, format_timestamp
 
 _STATUS_COLUMNS = ("name", "waiting", "running", "delayed", "dead", "oldest", "pause")
@@ -103,7 +103,7 @@ def _job_to_json(job: JobInfo) -> JsonObject:
         "id": to_bytes(job.id),
         "state": job.state,
         "attempts": job.attempts,
-        "time_ms": to_ms(job.time),
+        "time_ms": to_unix_ms(job.time),
         "host": to_bytes(job.host),
         "error": job.error,
         "location": job.location,

@@ -8,7 +8,7 @@ from dkv.recipes._work_queue import check
 from dkv_services.admin import scheduled_jobs
 from dkv_services.admin.scheduled_jobs import DEFAULT_MAX_OVERDUE_S, JobStatus
 from dkv_services.dashboard.payloads import FailureRow, PauseSummary, QueueRow, ScheduleRow
-from dkv_services.formatting.json_values import to_json_value
+from dkv_services.formatting.json_values import to_json_value, to_unix_ms
 from dkv_services.formatting.text import escape
 
 # Anyone who may write a record chooses its text.
@@ -35,7 +35,7 @@ def build_letter_row(queue_name: bytes, letter: JobInfo) -> FailureRow:
     return {
         "name": to_json_value(queue_name),
         "job_id": _display(letter.id),
-        "time_ms": _to_ms(letter.time) or 0,
+        "time_ms": to_unix_ms(letter.time) or 0,
         "attempts": letter.attempts,
         "error": _display(letter.error),
         "location": _display(letter.location),
@@ -54,9 +54,9 @@ def build_schedule_row(job: JobStatus, now: datetime) -> ScheduleRow:
         "pause": _summarize_pause(pause),
         "schedule": _display(job.record.schedule) if job.record else "",
         "outcome": job.outcome,
-        "started_at_ms": _to_ms(last.started_at) if last else None,
+        "started_at_ms": to_unix_ms(last.started_at) if last else None,
         "requested_by": _display(last.requested_by) if last and last.requested_by else None,
-        "next_due_at_ms": None if pause else _to_ms(job.next_due),
+        "next_due_at_ms": None if pause else to_unix_ms(job.next_due),
     }
 
 
@@ -67,7 +67,7 @@ def build_attempt_rows(job: JobStatus) -> list[FailureRow]:
     row: FailureRow = {
         "name": to_json_value(job.name),
         "job_id": "",
-        "time_ms": _to_ms(attempt.finished_at or attempt.started_at) or 0,
+        "time_ms": to_unix_ms(attempt.finished_at or attempt.started_at) or 0,
         "attempts": attempt.attempt,
         "error": _display(attempt.error or attempt.outcome),
         "location": "",
@@ -77,7 +77,9 @@ def build_attempt_rows(job: JobStatus) -> list[FailureRow]:
 
 
 def _summarize_pause(pause: Pause | None) -> PauseSummary | None:
-    return {"author": _display(pause.author), "until_ms": _to_ms(pause.until)} if pause else None
+    return (
+        {"author": _display(pause.author), "until_ms": to_unix_ms(pause.until)} if pause else None
+    )
 
 
 def _display(text: str) -> str:
@@ -86,7 +88,3 @@ def _display(text: str) -> str:
 
 def _shorten(text: str) -> str:
     return text if len(text) <= _MAX_TEXT_CHARACTERS else text[:_MAX_TEXT_CHARACTERS] + "…"
-
-
-def _to_ms(time: datetime | None) -> int | None:
-    return round(time.timestamp() * 1_000) if time else None

@@ -2,7 +2,10 @@
 
 import json
 from base64 import b64decode, b64encode
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from datetime import datetime
 
 # An object that is about to be output. Its values may still contain bytes.
 JsonObject = dict[str, Any]
@@ -20,6 +23,11 @@ def to_json_value(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [to_json_value(item) for item in value]
     return value
+
+
+def to_unix_ms(time: "datetime | None") -> int | None:
+    """Return a time as Unix milliseconds, and None as it is."""
+    return round(time.timestamp() * 1_000) if time else None
 
 
 def bytes_from_json(value: Any) -> bytes:

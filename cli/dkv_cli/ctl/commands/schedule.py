@@ -6,10 +6,16 @@ from datetime import UTC, datetime
 
 import click
 
-from dkv._pause import Pause
 from dkv._schedule_record import Attempt
 from dkv.recipes import RunNotStarted, ScheduleControl, ScheduleNotFound
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
+from dkv_cli.ctl.pauses import (
+    duration_option,
+    format_pause,
+    pause_to_json,
+    print_paused,
+    print_resumed,
+)
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_result, print_rows
 from dkv_cli.parameter_types import BYTES, DURATION, KEY
@@ -20,8 +26,8 @@ from dkv_services.admin.scheduled_jobs import (
     list_jobs,
     read_job,
 )
-from dkv_services.formatting.json_values import JsonObject
-from dkv_services.formatting.text import escape, format_count, format_time_span, format_timestamp
+from dkv_services.formatting.json_values import JsonObject, to_unix_ms
+from dkv_services.formatting.text import escape, format_count, format_time_span
 
 _COLUMNS = ("name", "last_run", "next_due", "schedule")
 
@@ -106,13 +112,7 @@ def check(
 
 @schedule.command(name="pause")
 @click.argument("name", type=KEY)
-@click.option(
-    "--for",
-    "duration",
-    type=DURATION,
-    metavar="DURATION",
-    help="End the pause after this time, such as 12h.  [default: no end]",
-)
+@duration_option
 @click.pass_obj
 def pause_schedule(global_options: GlobalOptions, name: bytes, duration: float | None) -> None:
     """Let no scheduled run of the job NAME start.
@@ -127,10 +127,7 @@ def pause_schedule(global_options: GlobalOptions, name: bytes, duration: float |
     """
     with _control(global_options, name) as control:
         pause = control.pause(duration)
-    until_ms = _to_ms(pause.until)
-    end = "it is resumed" if until_ms is None else format_timestamp(until_ms)
-    result = {"name": name} | _pause_to_json(pause)
-    print_result(global_options.output_format, result, f"paused {escape(name)} until {end}")
+    print_paused(global_options.output_format, name, pause)
 
 
 @schedule.command()
@@ -145,8 +142,7 @@ def resume(global_options: GlobalOptions, name: bytes) -> None:
     """
     with _control(global_options, name) as control:
         was_paused = control.resume()
-    text = f"resumed {escape(name)}" if was_paused else f"{escape(name)} was not paused"
-    print_result(global_options.output_format, {"name": name, "was_paused": was_paused}, text)
+    print_resumed(global_options.output_format, name, was_paused=was_paused)
 
 
 @schedule.command()
@@ -174,7 +170,7 @@ def run(global_options: GlobalOptions, name: bytes, timeout: float | None) -> No
         started = control.run(timeout=timeout)
     result = {
         "name": name,
-        "due_at_ms": _to_ms(started.due),
+        "due_at_ms": to_unix_ms(started.due),
         "requested_by": started.requested_by,
         "host": started.host,
     }
@@ -199,34 +195,22 @@ def _job_to_json(job: JobStatus, now: datetime) -> JsonObject:
         "name": job.name,
         "schedule": job.record.schedule if job.record else None,
         "outcome": job.outcome,
-        "next_due_at_ms": None if pause else _to_ms(job.next_due),
+        "next_due_at_ms": None if pause else to_unix_ms(job.next_due),
         "last_run": _attempt_to_json(last) if (last := job.latest_attempt) else None,
-        "pause": _pause_to_json(pause) if pause else None,
+        "pause": pause_to_json(pause) if pause else None,
     }
 
 
 def _attempt_to_json(attempt: Attempt) -> JsonObject:
     return {
-        "due_at_ms": _to_ms(attempt.due),
+        "due_at_ms": to_unix_ms(attempt.due),
         "attempt": attempt.attempt,
         "host": attempt.host,
-        "started_at_ms": _to_ms(attempt.started_at),
-        "finished_at_ms": _to_ms(attempt.finished_at),
+        "started_at_ms": to_unix_ms(attempt.started_at),
+        "finished_at_ms": to_unix_ms(attempt.finished_at),
         "error": attempt.error,
         "requested_by": attempt.requested_by,
     }
-
-
-def _pause_to_json(pause: Pause) -> JsonObject:
-    return {
-        "author": pause.author,
-        "since_ms": _to_ms(pause.since),
-        "until_ms": _to_ms(pause.until),
-    }
-
-
-def _to_ms(time: datetime | None) -> int | None:
-    return round(time.timestamp() * 1_000) if time else None
 
 
 def _print_jobs(
@@ -257,8 +241,7 @@ def _format_last_run(job: JobStatus, now: datetime) -> str:
 
 def _format_next_due(job: JobStatus, now: datetime) -> str | None:
     if pause := job.active_pause(now):
-        left = format_time_span((pause.until - now).total_seconds()) if pause.until else None
-        return f"paused by {pause.author}, " + (f"ends in {left}" if left else "no end")
+        return format_pause(pause, now)
     if job.next_due is None:
         return None
     wait_s = (job.next_due - now).total_seconds()
