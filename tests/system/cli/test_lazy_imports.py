@@ -6,6 +6,7 @@ modules instead.
 
 import re
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -57,6 +58,13 @@ def test_get_with_a_saved_context_loads_only_what_it_needs(shell: Shell) -> None
     modules = _trace_imports(shell, "dkvctl", "get", "k")
     assert modules >= {"dkv.client", "dkv.client._config.contexts"}
     assert modules & SLOW_MODULES == set()
+
+
+def test_import_without_queues_loads_no_recipes(shell: Shell, tmp_path: Path) -> None:
+    assert shell.ctl("context", "save", "here").returncode == Exit.OK
+    file = tmp_path / "keys.jsonl"
+    file.write_text('{"key": "app/name", "value": "a shop"}')
+    assert "dkv.recipes" not in _trace_imports(shell, "dkvctl", "import", str(file))
 
 
 @pytest.mark.parametrize(

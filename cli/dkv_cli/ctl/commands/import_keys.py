@@ -14,7 +14,7 @@ from dkv_cli.parameter_types import BYTES, FILE_OR_DIRECTORY
 from dkv_cli.progress import ProgressBar
 from dkv_services.admin.import_export.importer import Importer
 from dkv_services.admin.import_export.json_entries import Base64Fields
-from dkv_services.admin.import_export.queue_importer import DoubtfulJobs
+from dkv_services.admin.import_export.queue_types import DoubtfulJobs
 from dkv_services.admin.import_export.source import ImportSource
 from dkv_services.admin.import_export.source_items import KeyMapping
 from dkv_services.formatting.text import format_count, join_sentences

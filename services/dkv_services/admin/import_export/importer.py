@@ -12,20 +12,14 @@ The jobs of work queues are set aside, and appended to their queues last (see `q
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterable, Iterable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dkv._errors import Code
 from dkv._host.files import FileError
 from dkv._limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH, MIB
 from dkv.client import AsyncClient, Do, If, Invalid, RequestError, Uncertain
 from dkv_services.admin.import_export.progress import ProgressReporter
-from dkv_services.admin.import_export.queue_importer import (
-    DoubtfulJobs,
-    JobCounts,
-    QueueImporter,
-    QueueImportOptions,
-)
-from dkv_services.admin.import_export.queue_source import QueueCollector, SourceQueue
+from dkv_services.admin.import_export.queue_types import DoubtfulJobs, JobCounts
 from dkv_services.admin.import_export.read_ahead import ReadAhead
 from dkv_services.admin.import_export.source import ImportSource
 from dkv_services.admin.import_export.source_items import (
@@ -37,6 +31,10 @@ from dkv_services.admin.import_export.source_items import (
     SourceItem,
 )
 from dkv_services.formatting.text import escape, format_count
+
+if TYPE_CHECKING:
+    from dkv_services.admin.import_export.queue_importer import QueueImporter
+    from dkv_services.admin.import_export.queue_source import QueueCollector
 
 # No member's value limit is lower, so a value that a member may reject is a batch of its own.
 _MAX_BATCH_BYTES = MAX_MESSAGE_BYTES
@@ -98,7 +96,7 @@ class Importer:
         self._dry_run = dry_run
         self._if_absent = if_absent
         self._doubtful_jobs = doubtful_jobs
-        self._collector: QueueCollector
+        self._collector: QueueCollector | None = None
         self._set_aside_count = 0
         self._source: ImportSource | None = None
         self._skipped_by_group: Counter[str] = Counter()
@@ -144,7 +142,6 @@ class Importer:
         Raises:
             DkvError: `chunks` has raised it. A `FileError` is recorded in `source_problem` instead.
         """
-        self._collector = QueueCollector()
         try:
             async with asyncio.TaskGroup() as tasks:
                 # This is a task, so that an error can cancel it while it waits for input.
@@ -152,7 +149,8 @@ class Importer:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
         finally:
-            self._collector.close()
+            if self._collector is not None:
+                self._collector.close()
             self.uncertain_keys += self.jobs.uncertain
             for group, count in self._skipped_by_group.items():
                 if count > _MAX_LISTED_PER_GROUP:
@@ -170,7 +168,7 @@ class Importer:
                 for batch in _split_into_batches(await self._take_keys(chunk)):
                     await self._start_batch(client, batch, tasks)
             if self._collector:
-                await self._import_queues(client, tasks)
+                await self._import_queues(client, self._collector, tasks)
         except FileError as error:
             # The batches in flight must finish, so that the summary says what has been written.
             self.source_problem = str(error)
@@ -194,7 +192,7 @@ class Importer:
         items = []
         for item in chunk:
             if isinstance(item, KeyValue):
-                if self._collector.take(item):
+                if self._set_aside(item):
                     self._set_aside_count += 1
                 else:
                     items.append(item)
@@ -231,8 +229,25 @@ class Importer:
         self._progress.show(label, done, self._source.total if self._source else None)
 
     # -- work queues -----------------------------------------------------------------------------
-    async def _import_queues(self, client: AsyncClient, tasks: asyncio.TaskGroup) -> None:
-        found = self._collector.finish(self._source.mapping if self._source else KeyMapping())
+    def _set_aside(self, item: KeyValue) -> bool:
+        """Return whether the key is a queue's, and is not to be written as it is."""
+        if b"/." not in item.key:
+            return False
+        if self._collector is None:
+            from dkv_services.admin.import_export.queue_source import QueueCollector
+
+            self._collector = QueueCollector()
+        return self._collector.take(item)
+
+    async def _import_queues(
+        self, client: AsyncClient, collector: "QueueCollector", tasks: asyncio.TaskGroup
+    ) -> None:
+        from dkv_services.admin.import_export.queue_importer import (
+            QueueImporter,
+            QueueImportOptions,
+        )
+
+        found = collector.finish(self._source.mapping if self._source else KeyMapping())
         self._set_aside_count -= len(found.dead_letter_names)
         for batch in _split_into_batches(found.dead_letter_names):
             await self._start_batch(client, batch, tasks)
@@ -258,19 +273,17 @@ class Importer:
             on_note=self._progress.note,
             on_batch=show_progress,
         )
-        queues = iter(found.queues)
+        queues = (QueueImporter(client, queue, options) for queue in found.queues)
         for _ in range(_MAX_CONCURRENT_QUEUES):
-            tasks.create_task(self._append_jobs(client, queues, options))
+            tasks.create_task(self._append_jobs(queues))
 
-    async def _append_jobs(
-        self, client: AsyncClient, queues: Iterator[SourceQueue], options: QueueImportOptions
-    ) -> None:
+    async def _append_jobs(self, queues: Iterator["QueueImporter"]) -> None:
         """Import queues from an iterator that several tasks share."""
         try:
             for queue in queues:
                 if self.error:
                     return
-                await QueueImporter(client, queue, options).run()
+                await queue.run()
         except RequestError as error:
             self.error = self.error or error
         except FileError as error:

@@ -6,7 +6,6 @@ other import has written to the queue meanwhile. If one has, the rest is planned
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
-from enum import StrEnum
 from typing import NamedTuple
 
 import msgspec
@@ -21,36 +20,13 @@ from dkv.recipes._work_queue.keys import JobKeys, QueueKeys
 from dkv.recipes._work_queue.view import to_time
 from dkv_services.admin.import_export.queue_progress import ImportHistory, Verdict, progress_prefix
 from dkv_services.admin.import_export.queue_source import SourceJob, SourceQueue
+from dkv_services.admin.import_export.queue_types import DoubtfulJobs, JobCounts
 from dkv_services.admin.import_export.source_items import SkippedItem
 from dkv_services.formatting.text import escape, format_count
 
 _MAX_BATCH_JOBS = MAX_TXN_LIST_LENGTH - 1  # One operation writes the progress key.
 _MAX_KEYS_PER_JOB = 5  # This includes those in conditions.
 _NAME_TAKEN_REASON = "a job with the same unique name is waiting, delayed or running"
-
-
-class DoubtfulJobs(StrEnum):
-    """What to do with jobs that an import of another export may have added."""
-
-    SKIP = "skip"
-    ADD = "add"
-
-
-class JobCounts:
-    """What has become of the jobs of all queues.
-
-    Attributes:
-        added: The number of jobs that were appended, or would be in a dry run.
-        known: The number that a queue has, or has had from an earlier import.
-        doubtful: The number that `DoubtfulJobs.SKIP` has left out.
-        uncertain: The keys, as in the source, of jobs whose write has an unknown outcome.
-    """
-
-    def __init__(self) -> None:
-        self.added = 0
-        self.known = 0
-        self.doubtful = 0
-        self.uncertain: list[bytes] = []
 
 
 class QueueImportOptions(NamedTuple):
@@ -251,7 +227,7 @@ class QueueImporter:
             if not outcome:
                 return False
             self._revision = outcome.store_revision
-            were_added = outcome.results[:-1]
+            were_added = list(outcome.results[:-1])
         for job, was_added in zip(batch.jobs, were_added, strict=True):
             if was_added:
                 self._options.counts.added += 1

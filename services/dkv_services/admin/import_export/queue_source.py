@@ -24,15 +24,13 @@ _PAUSE = re.compile(rb'\{"since_ms":\d+(?:,"until_ms":\d+)?\}')
 _ID = rb"(?:[0-9a-f]{11}-)?[0-9a-f]{16}-[0-9a-f]{3}-(?:[0-9a-f]{12}|u[a-z2-7]{16})"
 _POSITION = rb"(?:[0-9a-f]{11,16}(?:-[0-9a-f]{3})?\.\d{1,9}(?:x[a-z2-7]{0,6})?-retry-)?" + _ID
 # What follows "NAME/." in the keys that dkv has written. All others are imported like any key.
-_KEPT_KEY = re.compile(
-    rb"(?:jobs|queued|delayed|attempts)/%b|reasons/%b|dead-letters/[a-z2-7]{16}" % (_POSITION, _ID)
-)
-# Claims and locks belong to the source's workers, and a job reserves its name anew. The source's
-# progress keys would make its own waiting jobs count as imported.
+_KEPT_KEY = re.compile(rb"(?:jobs|queued|delayed|attempts)/%b|reasons/%b" % (_POSITION, _ID))
+# Claims and locks belong to the source's workers, and a job reserves its name anew. A lease's id
+# is a random number of 63 bits, so a short one is some other program's key.
 _DROPPED_KEY = re.compile(
-    rb"claims/%b|names/[a-z2-7]{16}/[0-9a-f-]{20,32}|imports/[a-z2-7]{16}"
-    rb"|(?:idle|workers)/[0-9a-f]{1,16}" % _POSITION
+    rb"claims/%b|names/[a-z2-7]{16}/[0-9a-f-]{20,32}|(?:idle|workers)/[0-9a-f]{12,16}" % _POSITION
 )
+_PROGRESS_KEY = re.compile(rb"imports/[a-z2-7]{16}")
 
 
 class SourceJob(NamedTuple):
@@ -182,10 +180,10 @@ class QueueCollector:
         name, separator, tail = item.key.partition(b"/.")
         if not separator or not name:
             return False
-        if _KEPT_KEY.fullmatch(tail) or (tail == b"pause" and _PAUSE.fullmatch(item.value)):
+        if _is_kept(tail, item.value):
             self._offsets[name + b"/"][tail] = self._spool.write(item.value)
             return True
-        return bool(_DROPPED_KEY.fullmatch(tail))
+        return _is_dropped(tail, item.value)
 
     def finish(self, mapping: KeyMapping) -> SourceQueues:
         """Return the queues, once the whole source has been read through `mapping`."""
@@ -204,3 +202,18 @@ class QueueCollector:
                 with suppress(Invalid):  # The old name need not have been that of a queue.
                     result.origins[QueueKeys(mapping.undo(prefix)).origin] = keys
         return result
+
+
+def _is_kept(tail: bytes, value: bytes) -> bool:
+    if tail == b"pause":
+        return bool(_PAUSE.fullmatch(value))
+    if tail.startswith(b"dead-letters/"):
+        return tail == b"dead-letters/" + hash_name(value)
+    return bool(_KEPT_KEY.fullmatch(tail))
+
+
+def _is_dropped(tail: bytes, value: bytes) -> bool:
+    if _PROGRESS_KEY.fullmatch(tail):
+        # The source's progress would make its own waiting jobs count as imported.
+        return value.startswith(b'{"jobs":{')
+    return bool(_DROPPED_KEY.fullmatch(tail))

@@ -120,6 +120,8 @@ def test_keys_of_version_1_4_in_any_order(new: Ctl) -> None:
 def test_keys_that_only_look_like_jobs_are_imported_as_they_are(new: Ctl) -> None:
     job = ".jobs/0000000000000007-000-0123456789ab"
     names = ["ci/.jobs/build.yml", "ci/.claims/x", "ci/.names/a/b", "ci/.imports/x", "ci/.pause"]
+    names += ["app/.workers/1", "app/.idle/30"]
+    names += [f"app/.{folder}/customerinvoices" for folder in ("imports", "dead-letters")]
     keys = dict.fromkeys([*names, job, f"/{job}", f"a/.git/{job}", f"a/{job}/notes"], "v")
     load(new, as_lines(keys))
     assert new.keys() == {key.encode(): b"v" for key in keys}
