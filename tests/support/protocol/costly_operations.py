@@ -40,7 +40,7 @@ def build_operation(name: str, prefix: bytes) -> RawOp:
         "txn": {"body": txn(*[("put", key, b"v") for key in keys])[1]},
         "add": {"key": prefix + b"counter"},
         "copy": {"prefix": data, "to": prefix + b"copy/"},
-        "take": {"prefix": data, "markers": prefix + b"marks/", "value": b"v", "lease": LEASE},
+        "take": {"prefix": prefix + b"copy/", "markers": data, "value": b"v", "lease": LEASE},
         "lease_grant": {"lease": LEASE + 1, "ttl_ms": _HOUR_MS},
         "lease_revoke": {"lease": LEASE},
         "lease_renew": {"lease": LEASE},

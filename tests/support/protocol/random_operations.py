@@ -53,6 +53,8 @@ class RandomOperations:
 
     def _argument(self, name: str, argument: Argument, depth: int) -> Any:
         rng = self.rng
+        if name == "take" and argument.name == "ttl_ms":
+            return rng.choice((None, 1, 1, argument.maximum))
         if not argument.required and rng.random() < (0.85 if depth or name == "put" else 0.5):
             return None
         # "txn" and "read_txn" have a body.
@@ -64,6 +66,8 @@ class RandomOperations:
             return self.maybe_corrupt(rng.choice(self.tokens[name][-5:]), 0.4)
         if argument.name == "revision" and rng.random() < 0.9:
             return max(self._revision() + rng.randint(-20, 1), 0)
+        if name == "take" and argument.name in ("prefix", "markers") and rng.random() < 0.8:
+            return b"a" if argument.name == "prefix" else b"b"
         if argument.type is int:
             return rng.choice((1, 1, 1, 2, 2, 3, argument.minimum, argument.maximum))
         keys = (b"", b"7", b"x", b"%d" % INT_MAX) if argument.name == "value" else KEYS

@@ -81,6 +81,8 @@ def sample_messages() -> Iterator[tuple[str, Any]]:
         ]
         if name in ("access_revoke", "access_unrevoke"):
             arguments[-1] = _REVOCATION[3]
+        if name == "take":
+            arguments = [b"j/", b"m/", b"me", 9, 10_000, 2, b"a", b"z", b"s/", b"n/", 255]
         yield name, (PROTOCOL_VERSION, 1, 0, 0, 0, 5_000, ((name, *arguments),))
     yield "writes of a session", (PROTOCOL_VERSION, 2**63 - 1, 7, 12, 9, 2_500, _PUTS)
     yield (

@@ -82,6 +82,8 @@ class Fuzzer(RandomOperations):
             self.subject.state.commit()
             self.subject = self.subject.restart()
         state = self.reference.state
+        if any(map(state.keeps_keys, state.leases.by_id)):
+            self.coverage.add("take")  # It only succeeds inside a transaction.
         assert state.state_hash == self.subject.state.state_hash
         assert {*state.leased_keys.lease_by_key.values()} <= state.leases.by_id.keys()
 

@@ -25,6 +25,7 @@ from dkv_actors.core.messages.payloads import TRUSTED_CALLER, Request, pack_batc
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.actors.replica import Replica, unpack_op_responses, write_as
 from tests.support.protocol.costly_operations import SESSION, build_operation, build_setup
+from tests.support.protocol.requests import txn
 from tests.support.work import count_lines
 
 # Most operations execute 5 to 10 lines per charged microsecond, and the costliest 12.
@@ -35,6 +36,7 @@ PREFIX = b"app/"
 NOW = Instant(1, 1)
 # These operations change what the examples of other operations create.
 PREREQUISITES = {
+    "take": ["copy"],
     "access_unrevoke": ["access_revoke"],
     "access_user_delete": ["access_user_add"],
     "access_password": ["access_user_add"],
@@ -66,7 +68,8 @@ def create_machine(name: str) -> tuple[StateMachine, State]:
 
 def build_message(name: str, state: State) -> Apply | AwaitChanges | Read:
     """Return the message in which an operation reaches the state machine."""
-    ops = (build_operation(name, PREFIX),)
+    op = build_operation(name, PREFIX)
+    ops = (txn(op) if name == "take" else op,)
     if OPERATIONS[name].is_long_poll:
         return AwaitChanges(1, 1_000, pack(ops), TRUSTED_CALLER, 60_000)
     if OPERATIONS[name].route == "read":
