@@ -26,7 +26,7 @@ _MAX_ARGUMENT_BYTES = 256
 _LEASE_ID = re.compile(rb"(?<=/)[0-9a-f]{12,16}\Z")
 # A recipe uses several prefixes under its name, so granting one would only lead to the next denial.
 _RECIPE_SUBPREFIX = re.compile(
-    rb"(?<=/)\.(?:(?P<lock>semaphore|rwlock)/|pause\Z"
+    rb"(?<=/)\.(?:(?P<lock>semaphore|rwlock)/|(?P<schedule>control)/|pause\Z"
     rb"|(?:jobs|queued|delayed|claims|attempts|names|reasons|dead-letters|idle|workers)/)"
 )
 
@@ -42,7 +42,8 @@ def advise(name: str, missing: Iterable[KeyAccess]) -> str:
         if len(grants) == _MAX_GRANTS:
             goal = "part of it"
             break
-        if grant.write and _RECIPE_SUBPREFIX.search(access.start):
+        match = _RECIPE_SUBPREFIX.search(access.start)
+        if grant.write and match and not match["schedule"]:
             goal = "full use of this lock or queue"
         grants = [*(other for other in grants if not grant.includes(other)), grant]
     commands = " and ".join(f"`dkvctl access {command}`" for command in _commands(name, grants))

@@ -110,7 +110,8 @@ def list_jobs(
         jobs = work_queue.list(states[0] if states else None, limit=limit + 1, values=values)
         print_jobs(global_options.output_format, jobs[:limit], dead=flags["dead"], values=values)
         if len(jobs) > limit:
-            print_note(f"there are more than {format_count(limit, 'job')}; raise --limit for more")
+            shown = format_count(limit, "dead letter" if flags["dead"] else "job")
+            print_note(f"the list ends after {shown}; raise --limit for more")
         elif not jobs:
             _note_if_missing(work_queue.status())
 
@@ -226,6 +227,8 @@ def cancel(
     """
     if is_all and not dead:
         raise click.UsageError("--all selects only dead letters; add --dead")
+    if not ids and not dead:
+        raise click.UsageError("specify the ids of jobs, which `dkvctl queue list` shows")
     _check_selection(ids, is_all)
     with global_options.client() as client:
         work_queue = WorkQueue(client, name, dead_letter_queue=dead_letter_queue)

@@ -55,6 +55,7 @@ def test_put_reads_a_value_and_its_options(ctl, tmp_path):
         ("retry q", "either ids"),
         ("retry q id --all", "either ids"),
         ("cancel q --dead", "either ids"),
+        ("cancel q", "specify the ids of jobs"),
         ("cancel q --all", "add --dead"),
         ("pause q --for 0 --allow-missing", "more than 0"),
     ],
@@ -99,7 +100,7 @@ def test_list_has_a_limit_and_hides_values(ctl):
         bury(ctl)
     result = ctl.run("queue list q --dead --limit 1")
     assert len(result.stdout.splitlines()) == 2
-    assert "raise --limit" in result.stderr
+    assert result.stderr == "the list ends after 1 dead letter; raise --limit for more\n"
     assert "secret" not in result.stdout + ctl.run("queue list q --dead -o json").stdout
     assert not ctl.run("queue list q --dead --limit 2").stderr
     assert len(ctl.json(f"queue list q --dead --limit {2**63 - 1}")) == 2

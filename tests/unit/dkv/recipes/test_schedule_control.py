@@ -60,7 +60,7 @@ async def test_unknown_name_and_bad_input_write_nothing(app: Application) -> Non
 async def test_operator_needs_to_write_only_below_the_name(app: Application) -> None:
     await app.start("ScheduledTask", "app/job", lambda _run: None, every=DAY)
     reader = app.cluster.client(name="reader", read=["app/"])
-    with pytest.raises(Denied):
+    with pytest.raises(Denied, match=r"allow it with .* --write app/job/`$"):
         ScheduleControl(reader, "app/job").pause()
     operator = app.cluster.client(name="operator", read=["app/"], write=["app/job/"])
     assert ScheduleControl(operator, "app/job").pause().author == "operator"
