@@ -49,15 +49,17 @@ class JobExchange:
 
     async def acknowledge(self, claim: Claim) -> None:
         """Try to acknowledge a job. The claim then shows whether that has or may have happened."""
+        # With an eager task factory, a sender looks for work before `create_task` returns.
+        future = self._waiting[claim] = asyncio.get_running_loop().create_future()
         if self._sender_count < _MAX_IN_FLIGHT:
             try:
                 task = lowlevel.create_task(self._kv, self._send_all())
             except Rejected:  # The client is closing.
+                del self._waiting[claim]
                 return
             self._sender_count += 1
             self.senders.add(task)
             task.add_done_callback(self.senders.discard)
-        future = self._waiting[claim] = asyncio.get_running_loop().create_future()
         await future
 
     async def _send_all(self) -> None:
