@@ -17,13 +17,12 @@ from dkv.recipes._work_queue import dead_letters
 from dkv.recipes._work_queue.claim_lease import BRIEF_WAIT_S, ClaimLease, start_cleanup
 from dkv.recipes._work_queue.clock import QueueClock
 from dkv.recipes._work_queue.dead_letters import Reason
-from dkv.recipes._work_queue.keys import JobKeys, QueueKeys
+from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, parse_crashes
 from dkv.recipes._work_queue.retry_policy import RetryPolicy
 
 # Values of the attempts key. Both count as 0 crashes. Only workers before 2.0 write the first.
 _INTERRUPTED_ONCE = b"0000"
 _SUSPECT = b"+000"
-_MAX_COUNT_DIGITS = 9
 # A rejection may persist, so the job waits even if its queue has no retry delay.
 _MIN_DELAY_AFTER_REJECTION_S = 2.0
 
@@ -89,7 +88,7 @@ class Claim:
         self.value = job.value
         self.was_interrupted = job.was_abandoned or count is not None
         self.is_suspect = count not in (None, _INTERRUPTED_ONCE)
-        self.crashes = int(count[:_MAX_COUNT_DIGITS]) if count and count.isdigit() else 0
+        self.crashes = parse_crashes(count)
         self.failure = Reason(dead_letters.RETRY_CALLED)
         self.lost = lowlevel.AsyncLossEvent()
         self.has_ended = False
@@ -260,7 +259,7 @@ class Claim:
 
     async def _move_to_back(self, failures: int, delay: float) -> None:
         at_back = self.keys.at_back(self.revision, failures)
-        due_ms = self._clock.now_ms() + round(delay * 1_000)
+        due_ms = self._clock.due_ms(delay)
         try:
             await self._move(self.keys.delayed_until(due_ms, failures) if delay else at_back)
         except Rejected as error:

@@ -47,6 +47,13 @@ class QueueClock:
         """Return this host's Unix time, or the leader's if they are far apart."""
         return self.local_ms() - self.skew_ms
 
+    def due_ms(self, delay: float) -> int:
+        """Return when a retry is due. If the clocks are far apart, it follows the earlier one.
+
+        Either may be the wrong one, and a due time that is too late would outlast its correction.
+        """
+        return min(self.local_ms(), self.now_ms()) + round(delay * 1_000)
+
     def compare(self, sent_ms: int, leader_ms: int) -> None:
         """Learn from a response with the leader's time, to a request from `local_ms` `sent_ms`."""
         skew_ms = (

@@ -43,6 +43,7 @@ _DEAD_LETTERS_SUFFIX = "/dead-letters"
 _MAX_NAME_BYTES = 4_000
 _MAX_SHOWN_ATTEMPTS = 9_999
 _ORIGIN_LENGTH = 6
+_MAX_CRASH_DIGITS = 8
 MAX_DUE_MS = 16**11 - 1
 _DUE = re.compile(rb"([0-9a-f]{11})[-.]")
 _UNIQUE_ID = re.compile(rb"((?:[0-9a-f]{11}-)?[0-9a-f]{16})-([0-9a-f]{3})-u([a-z2-7]{16})")
@@ -62,6 +63,11 @@ def parse_due(position: bytes) -> int | None:
     """Return the due time of a position in the lane of delayed jobs, or None for any other."""
     match = _DUE.match(position)
     return int(match[1], 16) if match else None
+
+
+def parse_crashes(count: bytes | None) -> int:
+    """Return the failures that the value of an attempts key adds to those in the job's position."""
+    return int(count[:_MAX_CRASH_DIGITS]) if count and count.isdigit() else 0
 
 
 def parse_id(position: bytes) -> bytes:

@@ -147,9 +147,15 @@ QUEUE_OPTIONS = (
     ),
     Mutant(
         "wrong_clock_shifts_a_retry",
-        "A retry's due time is by a clock that is known to be wrong.",
-        queue_timing.check_wrong_clock_does_not_shift_a_retry,
+        "A retry's due time is by a worker's clock that is far ahead.",
+        queue_timing.check_wrong_clock_does_not_postpone_a_retry,
         (Edit(QueueClock, "now_ms", "self.skew_ms", "0"),),
+    ),
+    Mutant(
+        "leaders_clock_postpones_a_retry",
+        "A retry's due time is by a leader's clock that is far ahead.",
+        queue_timing.check_wrong_clock_does_not_postpone_a_retry,
+        (Edit(QueueClock, "due_ms", "self.local_ms()", "self.now_ms()"),),
     ),
     Mutant(
         "corrected_clock_is_not_noticed",

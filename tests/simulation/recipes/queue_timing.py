@@ -252,15 +252,17 @@ def check_wrong_clock_blocks_no_other_worker(seed: int) -> None:
             _assert_start_times(scene, [due])
 
 
-def check_wrong_clock_does_not_shift_a_retry(seed: int) -> None:
-    for offset_s in (_HOUR_S, -_HOUR_S):
+def check_wrong_clock_does_not_postpone_a_retry(seed: int) -> None:
+    """The clock that is ahead is that of one worker, or else the leader's."""
+    for offset_s, other_offset_s in ((_HOUR_S, 0), (-_HOUR_S, -_HOUR_S)):
         with create_scene(seed) as scene:
             scene.put("job")
             process = scene.start_process("wrong", offset_s)
+            other = scene.start_process("other", other_offset_s)
             job = process.run(scene.open_queue(process).claim())
             start = scene.now
             process.run(job.retry(5))
-            scene.run(scene.queue.claim())
+            assert other.run(scene.open_queue(other).claim(timeout=6))
             assert abs(scene.now - start - 5) < _PROMPT_S
 
 

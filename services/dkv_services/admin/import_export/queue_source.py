@@ -14,12 +14,11 @@ from typing import NamedTuple
 from dkv._host.files import FileError
 from dkv._limits import MIB
 from dkv.client import Invalid
-from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, hash_name, parse_due
+from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, hash_name, parse_crashes, parse_due
 from dkv_services.admin.import_export.source_items import KeyMapping, KeyValue
 
 _MAX_BUFFERED_BYTES = 4 * MIB
 _LENGTH_BYTES = 4
-_CRASH_COUNT = re.compile(rb"\d{1,8}")
 _PAUSE = re.compile(rb'\{"since_ms":\d+(?:,"until_ms":\d+)?\}')
 _ID = rb"(?:[0-9a-f]{11}-)?[0-9a-f]{16}-[0-9a-f]{3}-(?:[0-9a-f]{12}|u[a-z2-7]{16})"
 _POSITION = rb"(?:[0-9a-f]{11,16}(?:-[0-9a-f]{3})?\.\d{1,9}(?:x[a-z2-7]{0,6})?-retry-)?" + _ID
@@ -118,8 +117,7 @@ class SourceQueue:
         value = self._read(job.job)
         assert value is not None
         reason = self._read(job.reason) if job.reason else None
-        count = self._read(job.attempts) or b""
-        return SourceJob(job, value, int(count) if _CRASH_COUNT.fullmatch(count) else 0, reason)
+        return SourceJob(job, value, parse_crashes(self._read(job.attempts)), reason)
 
     def read_pause(self) -> bytes | None:
         """Return the value of its latest pause, which may have ended."""
