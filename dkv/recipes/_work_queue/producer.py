@@ -4,7 +4,7 @@ import math
 from datetime import datetime
 
 from dkv import lowlevel
-from dkv.client import AsyncClient, Code, Do, Invalid, Outcome
+from dkv.client import AsyncClient, Code, Do, Invalid, Outcome, Page, Uncertain
 from dkv.recipes._base import Key, check_seconds, to_bytes, to_text
 from dkv.recipes._work_queue.feature_level import require_level
 from dkv.recipes._work_queue.keys import MAX_DUE_MS, QueueKeys, encode_due, hash_name
@@ -63,7 +63,7 @@ def build_put(
 
     def find_id(outcome: Outcome) -> object:
         result = outcome.results[-1]
-        return result if outcome else to_text(queue.find_named_id(result.items[0].key))
+        return result if outcome else _read_holder_id(queue, result)
 
     if unique is not None:
         if not to_bytes(unique):
@@ -80,3 +80,14 @@ def build_put(
     else:
         return put_job(_random_suffix(kv))
     return lowlevel.map_result(operation, find_id)
+
+
+def _read_holder_id(queue: QueueKeys, holders: Page) -> str:
+    """Return the id of the job that has made a put a duplicate."""
+    if not holders.items:
+        message = (
+            "transaction was applied, but its other reads left no room for the id of the job that "
+            f"already has this unique name in queue {queue.name!r}; read less than 1 MiB"
+        )
+        raise Uncertain(Code.RESULT_UNAVAILABLE, message, "yes")
+    return to_text(queue.find_named_id(holders.items[0].key))

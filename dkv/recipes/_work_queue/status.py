@@ -51,20 +51,23 @@ async def read_status(kv: AsyncClient, keys: QueueKeys, dead_letters: QueueKeys)
         view.waiting_spans,
         [view.later],
         [KeySpan.under(lane) for lane in default.lanes],
-        [KeySpan.under(lock + b"/") for lock in keys.worker_locks],
     ]
+    locks = [KeySpan.under(lock + b"/") for lock in keys.worker_locks]
     results = iter(
         await view.read(
             [span.read(count_only=True, revision=view.revision) for each in groups for span in each]
             + [span.read(**view.unclaimed_options(1)) for span in view.waiting_spans]
+            + [span.read(keys_only=True, revision=view.revision) for span in locks]
         )
     )
-    ready, later, dead, idle = [sum(next(results).count for _span in each) for each in groups]
+    ready, later, dead = [sum(next(results).count for _span in each) for each in groups]
     starts_ms = [
         waiting_since_ms(job, item)
-        for span, page in zip(view.waiting_spans, results, strict=True)
-        for job, item in await view.scan_unclaimed(span, 1, page)
+        for span in view.waiting_spans
+        for job, item in await view.scan_unclaimed(span, 1, next(results))
     ]
+    # A copy of an idle worker's key has no lease, and stays for good.
+    idle = any(page.token or any(item.lease for item in page.items) for page in results)
     # A worker whose clock is ahead of this host's may be running a job that is not due here.
     early = sum((parse_due(position) or 0) > view.now_ms for position in view.running)
     # A claim outlives a job that is deleted by hand.

@@ -8,7 +8,7 @@ from queue import SimpleQueue
 import pytest
 
 from dkv._host.process_identity import describe_process
-from dkv.client import Client, Invalid
+from dkv.client import Client, Code, Do, Invalid, Uncertain
 from dkv.recipes import Job, WorkQueue
 from dkv.testing import MemoryCluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
@@ -109,3 +109,23 @@ def test_blocking_worker_records_where_its_handler_has_failed(
     assert (reason["error"], reason["host"]) == ("KeyError", describe_process())
     assert reason["location"].endswith(" in send_email")
     assert "secret" not in value
+
+
+def test_duplicate_in_a_full_response_says_what_was_applied(kv: Client, queue: WorkQueue) -> None:
+    queue.put("", unique="name")
+    kv.put("q/large", bytes(2**20))
+    duplicate = queue.put_operation("", unique="name")
+    with pytest.raises(Uncertain, match="was applied") as caught:
+        kv.txn(then=[Do.put("q/order", ""), Do.get("q/large"), duplicate])
+    assert (caught.value.code, caught.value.applied) == (Code.RESULT_UNAVAILABLE, "yes")
+    assert kv.get("q/order")
+    assert queue.count() == 1
+
+
+def test_copy_of_an_idle_workers_key_is_no_worker(kv: Client, queue: WorkQueue) -> None:
+    with queue.worker(print):
+        wait_until(lambda: kv.count("q/.idle/"), "the worker is idle")
+        assert queue.status().exists
+        kv.copy("q/.idle/", "q/copy/.idle/")
+    assert kv.count("q/copy/")
+    assert not WorkQueue(kv, "q/copy").status().exists
