@@ -164,7 +164,7 @@ def test_dash_means_a_standard_stream_wherever_a_file_is_expected(
     assert shell.run("dkv", *restore, input_data=backup.stdout).returncode == 0
     assert shell.run("dkv", "inspect", "n1.dkv").returncode == 0
     recovery = shell.run("dkv", "recover", "n1.dkv", "--save", "-")
-    assert recovery.stdout.startswith(b"dkv-backup 6\n")
+    assert recovery.stdout.startswith(b"dkv-backup 5\n")  # It has no level before its first start.
     assert b"n1.dkv" in recovery.stderr
     assert shell.ctl("put", "k", "--file", "-", input_data=b"value").returncode == Exit.OK
     assert shell.ctl("get", "k").stdout == b"value"
