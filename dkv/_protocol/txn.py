@@ -382,7 +382,9 @@ def _find_operand_type(target: str, relation: object, level: int) -> type:
         )
         raise InvalidRequestError(Code.UNSUPPORTED, message)
     if declared_target.level > level:
-        raise FeatureLevelError(f"target `{target}` of a transaction condition")
+        # Most users meet this target through `put_operation`, and have written no such condition.
+        use = ", which delayed and unique jobs need," if target == "present" else ""
+        raise FeatureLevelError(f"target `{target}` of a transaction condition{use}")
     if declared_relation.level > level:
         raise FeatureLevelError(f"relation `{relation}` of a transaction condition")
     return declared_target.operand_type

@@ -9,7 +9,7 @@ from msgspec import Struct
 from dkv.recipes._work_queue.status import QueueStatus
 
 DEFAULT_MAX_AGE_S = 900.0
-MISSING_ADVICE = "check the name, and that a worker is up"
+MISSING_ADVICE = "check that this is a whole name and no prefix, and that a worker is up"
 
 
 class QueueProblem(NamedTuple):

@@ -5,9 +5,11 @@ move, a reason could take the place of the job's claim in the quota's margin, an
 """
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from traceback import walk_tb
+from types import FrameType
 
 import msgspec
 from msgspec import Struct
@@ -28,7 +30,8 @@ class Reason(Struct, frozen=True):
 
     Attributes:
         error: The name of the exception's type, `INTERRUPTED` or `RETRY_CALLED`.
-        location: The file, line and function that raised the exception.
+        location: The file, line and function that raised the exception, outside libraries if
+            possible.
         host: The worker's host name and process id. It is not known for an interruption.
         time_ms: The Unix time at which the job became a dead letter.
     """
@@ -41,9 +44,12 @@ class Reason(Struct, frozen=True):
 
 def describe_failure(error: BaseException) -> Reason:
     """Return the part of a reason that an exception knows, without keeping its frames alive."""
-    location = ""
+    location = own_location = ""
     for frame, line in walk_tb(error.__traceback__):
         location = f"{frame.f_code.co_filename}:{line} in {frame.f_code.co_name}"
+        if not _is_in_library(frame):
+            own_location = location
+    location = own_location or location
     return Reason(_printable(type(error).__name__), _printable(location[-_MAX_LOCATION_LENGTH:]))
 
 
@@ -83,6 +89,12 @@ async def register_queue(kv: AsyncClient, queue: QueueKeys, dead_letters: QueueK
         key = queue.dead_letter_names + hash_name(dead_letters.name)
         with suppress(RequestError):
             await kv.txn([If.absent(key)], [Do.put(key, to_bytes(dead_letters.name))])
+
+
+def _is_in_library(frame: FrameType) -> bool:
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    is_installed = "site-packages" in frame.f_code.co_filename
+    return is_installed or package == "dkv" or package in sys.stdlib_module_names
 
 
 def _printable(text: str) -> str:

@@ -36,7 +36,8 @@ class JobInfo(Struct, frozen=True):
             failed if it is dead. It is empty if that is not known.
         error: The type of a dead letter's last exception, "interrupted" if its worker has died, or
             "retry called". A waiting job can also be "interrupted". Otherwise it is empty.
-        location: The file, line and function that raised that exception, or empty.
+        location: The file, line and function that raised that exception, or that called the
+            library which did. It may be empty.
         is_unmarked: Whether this dead letter may be another queue's, because it is in a custom
             dead-letter queue, and does not tell where it comes from.
         value: The job's value, if that was asked for.

@@ -5,7 +5,7 @@ from datetime import datetime
 
 from dkv import lowlevel
 from dkv.client import AsyncClient, Code, Do, Invalid, Outcome, Page, Uncertain
-from dkv.recipes._base import Key, check_seconds, to_bytes, to_text
+from dkv.recipes._base import Key, check_seconds, to_text
 from dkv.recipes._work_queue.feature_level import require_level
 from dkv.recipes._work_queue.keys import MAX_DUE_MS, QueueKeys, encode_due, hash_name
 
@@ -66,7 +66,9 @@ def build_put(
         return result if outcome else _read_holder_id(queue, result)
 
     if unique is not None:
-        if not to_bytes(unique):
+        if not isinstance(unique, str | bytes):
+            raise TypeError(f"`unique` must be str or bytes, not {type(unique).__name__}")
+        if not unique:
             raise Invalid(Code.BAD_REQUEST, "`unique` is empty; pass a name such as 'welcome/17'")
         name_hash = hash_name(unique)
         holders = queue.names + name_hash + b"/"

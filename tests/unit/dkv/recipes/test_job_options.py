@@ -129,3 +129,17 @@ def test_copy_of_an_idle_workers_key_is_no_worker(kv: Client, queue: WorkQueue) 
         kv.copy("q/.idle/", "q/copy/.idle/")
     assert kv.count("q/copy/")
     assert not WorkQueue(kv, "q/copy").status().exists
+
+
+def test_reason_names_the_line_that_called_a_library(kv: Client) -> None:
+    queue = WorkQueue(kv, "q", max_attempts=1)
+    queue.put("no JSON")
+    with pytest.raises(json.JSONDecodeError), queue.claim() as job:
+        job.json()
+    (letter,) = queue.list("dead")
+    assert letter.location.endswith(" in test_reason_names_the_line_that_called_a_library")
+
+
+def test_unique_name_of_another_type_is_named(kv: Client) -> None:
+    with pytest.raises(TypeError, match="`unique` must be str or bytes, not int"):
+        WorkQueue(kv, "q").put("job", unique=17)
