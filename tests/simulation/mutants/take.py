@@ -9,10 +9,12 @@ from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.take import KeyChooser
 from dkv_actors.core.kv.txn import TxnEvaluator
 from tests.simulation.mutants import Edit, Mutant
-from tests.simulation.scenarios import test_kept_keys
-from tests.unit.actors.core.kv import test_txn_model
-from tests.unit.dkv.client import test_sequential_keys
-from tests.unit.services.backup import test_keeping_leases
+from tests.simulation.scenarios import (
+    test_keeping_leases,
+    test_kept_keys,
+    test_sequential_keys,
+    test_txn_model,
+)
 
 _MODEL = test_txn_model.test_state_machine_matches_model
 
