@@ -9,7 +9,7 @@ import heapq
 import time
 from collections.abc import Iterable
 from datetime import UTC, datetime
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from dkv import lowlevel
 from dkv.client import AsyncClient, Compacted, Denied, Invalid, RequestError
@@ -185,7 +185,7 @@ class JobPoller:
         return datetime.fromtimestamp(lowlevel.wall_time(self._kv), UTC)
 
     def _build_tables(self) -> JobTables:
-        entries = [*self._queues.values(), *self._schedules.values()]
+        entries: list[_JobEntry[Any]] = [*self._queues.values(), *self._schedules.values()]
         self._has_loaded |= self._search.is_complete and all(each.due_poll for each in entries)
         failures = (failure for entry in entries for failure in entry.failures)
         queues = _sort_rows(self._queues.items())
