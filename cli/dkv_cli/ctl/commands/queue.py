@@ -45,7 +45,7 @@ def queue() -> None:
 @click.argument("prefix", type=BYTES, default="")
 @click.pass_obj
 def queue_status(global_options: GlobalOptions, prefix: bytes) -> None:
-    """Count the jobs of the queue PREFIX, and of all queues below it.
+    """Count the jobs of the queue PREFIX, and of all queues under it.
 
     Without PREFIX, this searches all keys. OLDEST is how long the first waiting job has waited. A
     delayed job counts as waiting from its due time on.
