@@ -10,6 +10,8 @@ new leader. This is rule C45 of docs/protocol.md.
 
 Faster heartbeats would cost every idle client, and a short pause would close all connections. An
 announcement by the nodes would be a new kind of message for every client library to handle.
+
+Probes do not help with a silent follower, or a client that only watches or has only one connection.
 """
 
 from collections.abc import Collection

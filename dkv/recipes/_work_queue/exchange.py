@@ -16,6 +16,8 @@ from dkv.recipes._work_queue.taker import JobBatch, Taker
 _MAX_OPERATIONS = 120  # With those of one more job, and two takes, this fits into a transaction.
 # With two, the node applies one write while the worker runs the jobs of the other.
 _MAX_IN_FLIGHT = 2
+# The event loop needs this many to start quick jobs, run them, and build and send their write.
+_ITERATIONS_PER_EXCHANGE = 4
 
 
 class JobExchange:
@@ -46,6 +48,7 @@ class JobExchange:
         self._waiting: dict[Claim, asyncio.Future[None]] = {}
         self.senders: set[asyncio.Task[None]] = set()
         self._sender_count = 0
+        self._has_just_replaced = False
 
     async def acknowledge(self, claim: Claim) -> None:
         """Try to acknowledge a job. The claim then shows whether that has or may have happened."""
@@ -111,4 +114,21 @@ class JobExchange:
         if is_applied:
             for claim in claims:
                 claim.mark_acknowledged()
+            await self._replace_in_turn(claims, batch)
+
+    async def _replace_in_turn(self, claims: list[Claim], batch: JobBatch | None) -> None:
+        """Start a batch's jobs, but after those of a response that has arrived just before.
+
+        Otherwise both writes would leave and return together from then on, and the worker and the
+        node would each be idle while the other is busy.
+        """
+        try:
+            for _ in range(_ITERATIONS_PER_EXCHANGE if self._has_just_replaced else 0):
+                await asyncio.sleep(0)
+        finally:
             self._replace(claims, batch)
+        self._has_just_replaced = True
+        asyncio.get_running_loop().call_soon(self._end_iteration)
+
+    def _end_iteration(self) -> None:
+        self._has_just_replaced = False

@@ -6,6 +6,8 @@ target is silent for an election timeout, reports a stalled log, or does not sta
 time. To catch up, the target gets longer than the thesis allows, because its disk may just be slow.
 
 The caller decides when to transfer. Raft does so by itself only after the leader's removal.
+
+If the target takes about an election timeout to store its own vote, another member can win instead.
 """
 
 from dkv_actors.core.health import LOG

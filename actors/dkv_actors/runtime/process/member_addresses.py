@@ -3,6 +3,9 @@
 The sources are the command-line options, the response to a join request, and what earlier runs
 saved in local_settings.db. The consensus actor starts with this information as a `PeerList`, and
 sends back an updated list when it learns more.
+
+The configuration from the join is saved, because a node that restarts before it has caught up may
+need it to vote, when no leader can provide one.
 """
 
 from typing import Any
