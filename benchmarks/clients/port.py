@@ -12,7 +12,7 @@ _USER = "kubernetes"
 
 
 class PortStore(EtcdApi, DkvStore):
-    """dkv, set up as in docs/kubernetes-store.md. Implements `interface.Store`."""
+    """dkv, set up as in docs/etcd-applications.md. Implements `interface.Store`."""
 
     def __init__(self, directory: Path, **options: Any) -> None:
         super().__init__(directory, etcd="https", **options)

@@ -4,8 +4,8 @@ A watch delivers the changes, but cannot prove that the copy is current: its nod
 from the leader, and its events may have waited in a socket while this process was paused. The cache
 therefore works in rounds. Each round notes the time, and asks for the store's revision with a
 linearizable read. Once the cache has reached that revision, it contains every write that was
-acknowledged before that time. This is the idea of ReadIndex (Raft thesis, section 6.4). The state of
-the connection would prove nothing, because a connected cache may be working through a backlog.
+acknowledged before that time. This is the idea of ReadIndex (Raft thesis, section 6.4). The state
+of the connection would prove nothing, because a connected cache may be working through a backlog.
 
 The cluster may also lose writes that the cache has applied, in a restore or a rollback of its data.
 The evidence is that a node rejects the cache's cursor, or that a round's revision is below the one
