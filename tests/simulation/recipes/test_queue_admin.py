@@ -427,7 +427,7 @@ def test_no_job_is_old_during_a_pause_or_soon_after_it(scene, is_resumed):
 def test_name_without_jobs_or_workers_is_reported(scene):
     assert problems(scene) == ["missing"]
     assert problems(scene, allow_missing=True) == []
-    with pytest.raises(QueueNotFound, match="check the name"):
+    with pytest.raises(QueueNotFound, match="check that this is a whole name"):
         scene.run(scene.queue.pause())
     assert scene.count() == 0
     process = scene.start_process("worker")
