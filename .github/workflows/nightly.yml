@@ -44,6 +44,7 @@ jobs:
             apt: curl nftables sudo
           - part: floods
           - part: chaos
+          - part: guarantees
           - part: bindings
             apt: >-
               g++ cmake pkg-config libzmq3-dev cppzmq-dev libmsgpack-dev libmsgpack-cxx-dev
