@@ -1,13 +1,14 @@
 """Tests the linearizability checker on histories whose verdict is known.
 
-The histories come from Porcupine's test data, and from a simulated atomic store, with and without
-one corrupted response.
+Most come from a simulated atomic store, with and without one corrupted response. The short `CASES`
+add what that store never does: it writes no value twice, and does not mix puts with appends.
 
 In a history file, "call" and "ret" are the invocation and return times, "out" is the value that a
 get returned, and "cap" is a put that is conditional on a revision (compare-and-put). `KINDS` are
 the simulated workloads, and `MUTATIONS` the ways to corrupt a response in each.
 """
 
+import json
 from pathlib import Path
 from random import Random
 
@@ -19,18 +20,80 @@ from dkv_cli.exit_codes import Exit
 from dkv_services.check.linearizability import KeyVerdict, check, read_history, write_line
 from tests.support.model.histories import KINDS, MUTATIONS, mutate_history, simulate_history
 
-DIRECTORY = Path(__file__).resolve().with_name("histories")
-VERDICTS = {path.name: path.stem.endswith("-ok") for path in DIRECTORY.glob("*.jsonl")}
 VALID_HISTORIES = 1_000
 MUTATED_HISTORIES = 1_000
 
 
-@pytest.mark.parametrize("name", sorted(VERDICTS))
-def test_recorded_histories_get_their_known_verdict(name: str) -> None:
-    result = CliRunner().invoke(cli, ("check", "history", str(DIRECTORY / name)))
-    verdict = "linearizable" if VERDICTS[name] else "NOT linearizable"
-    assert result.stdout.splitlines()[0] == f"{DIRECTORY / name}: {verdict}"
-    assert result.exit_code == (Exit.OK if VERDICTS[name] else Exit.UNHEALTHY)
+def write(op, value, call, ret, key="k"):
+    return {"op": op, "key": key, "value": value, "call": call, "ret": ret}
+
+
+def cas(old, new, call, ret, **outcome):
+    return write("cas", new, call, ret) | {"from": old} | outcome
+
+
+def get(out, call, ret, key="k"):
+    return {"op": "get", "key": key, "out": out, "call": call, "ret": ret}
+
+
+# Each case has a history, a last operation that keeps it linearizable, and one that does not.
+CASES = {
+    "a value that is written again": (
+        [write("put", "a", 0, 1), write("put", "b", 2, 3), write("put", "a", 4, 5)],
+        get("a", 6, 7),
+        get("b", 6, 7),
+    ),
+    "an unknown put of an earlier value applies once": (
+        [
+            write("put", "a", 0, 1),
+            write("put", "a", 2, None),
+            write("put", "b", 3, 4),
+            get("a", 5, 6),
+            write("put", "c", 7, 8),
+        ],
+        get("c", 9, 10),
+        get("a", 9, 10),
+    ),
+    "an unknown cas applies when its value returns": (
+        [write("put", "b", 0, 1), cas("a", "c", 2, None), get("b", 3, 4), write("put", "a", 7, 8)],
+        get("c", 9, 10),
+        get("c", 5, 6),
+    ),
+    "a cas fails only while the value differs": (
+        [write("put", "a", 0, 1), write("put", "b", 4, 5), write("put", "a", 6, 7)],
+        cas("a", "c", 2, 9, ok=False),
+        cas("a", "c", 8, 9, ok=False),
+    ),
+    "two swaps from one value need it twice": (
+        [write("put", "a", 0, 1), cas("a", "b", 2, 5, ok=True), write("put", "a", 6, 7)],
+        cas("a", "c", 3, 8, ok=True),
+        cas("a", "c", 3, 5, ok=True),
+    ),
+    "a put discards earlier appends": (
+        [write("append", "a", 0, 1), write("put", "b", 2, 5), write("append", "c", 3, 4)],
+        get("bc", 6, 7),
+        get("ac", 6, 7),
+    ),
+    "keys do not share their values": (
+        [write("append", "a", 0, 1), write("append", "b", 0, 1, key="other")],
+        get("b", 2, 3, key="other"),
+        get("a", 2, 3, key="other"),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_command_gives_a_short_history_its_known_verdict(tmp_path: Path, name: str) -> None:
+    history, possible, impossible = CASES[name]
+    file = tmp_path / "h.jsonl"
+    for last, verdict, exit_code in (
+        (possible, "linearizable", Exit.OK),
+        (impossible, "NOT linearizable", Exit.UNHEALTHY),
+    ):
+        file.write_text("".join(json.dumps(operation) + "\n" for operation in [*history, last]))
+        result = CliRunner().invoke(cli, ("check", "history", str(file)))
+        assert result.stdout.splitlines()[0] == f"{file}: {verdict}"
+        assert result.exit_code == exit_code
 
 
 @pytest.mark.ci
