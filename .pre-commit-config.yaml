@@ -17,7 +17,7 @@ repos:
         name: types
         entry: .venv/bin/mypy --platform linux
         language: system
-        files: ^(dkv|actors|services|cli|bindings/conformance|tests/support)/.*\.py$
+        files: ^(dkv|actors|services|cli|bindings/conformance)/.*\.py$
         pass_filenames: false
       - id: javascript
         name: JavaScript

@@ -197,12 +197,11 @@ check: $(INSTALLED)-dev check-javascript check-workflows  ## Check formatting, l
 		else echo "Skipping the chart lint because Helm is not installed."; fi
 	@$(MAKE) --jobs 2 check-types check-docs
 
-# Much of tests/support runs only on Linux.
 check-types: $(INSTALLED)-dev
 	$(BIN)/mypy --platform linux
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin --exclude tests/support/
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
 	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent \
-		--exclude tests/support/ $(POSIX_ONLY:%=--exclude %)
+		$(POSIX_ONLY:%=--exclude %)
 	$(BIN)/mypy examples/fastapi_service
 
 check-javascript:
