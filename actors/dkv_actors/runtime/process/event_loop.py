@@ -24,6 +24,7 @@ from typing import Any
 
 from zmq.backend import zmq_poll
 
+from dkv._host.polling import WakePipe
 from dkv._limits import MIB, MS, NEVER_US, SECOND
 from dkv._protocol.status import NodeStatus
 from dkv_actors.core.actor import Actor
@@ -58,7 +59,6 @@ from dkv_actors.runtime.net.mailbox import POLLIN, Context, Mailbox, ReadLimit
 from dkv_actors.runtime.net.peer_links import PeerLinks
 from dkv_actors.runtime.net.sockets import ClientPort, PeerPort
 from dkv_actors.runtime.process.crash_dump import ActorFailed
-from dkv_actors.runtime.process.waker import Waker
 
 _PEER_READ_LIMIT = ReadLimit(messages=256, bytes=4 * MIB)
 # This is more than the gateway processes per turn. Under overload, requests thus wait in the
@@ -131,7 +131,8 @@ class EventLoop:
         slots = [self._consensus, self._log, self._machine, self._gateway]
         self._slots: dict[Destination, _ActorSlot] = {slot.actor.name: slot for slot in slots}
         self._turn_order = slots * 2
-        self._waker = Waker()
+        # A ZeroMQ socket would add four system calls to each poll. The pipe outlives `close`.
+        self._wake_pipe = WakePipe()
         self._log_may_be_slow = actors.log_may_be_slow
         self._background_batches: SimpleQueue[list[Message] | None] = SimpleQueue()
         self._background_results: deque[Outbox] = deque()
@@ -145,17 +146,17 @@ class EventLoop:
     def send(self, to: Local, msg: Message) -> None:
         """Send a message to an actor. Any thread may call this."""
         self._slots[to].mailbox.send([msg])
-        self._waker.wake()
+        self._wake_pipe.wake()
 
     def notify_peer_disconnected(self, routing_id: bytes) -> None:
         """Tell consensus that a peer connection was lost. Safe on any thread, and after `close`."""
         self._disconnects.append((self._consensus, PeerDisconnected(routing_id)))
-        self._waker.wake()
+        self._wake_pipe.wake()
 
     def notify_client_disconnected(self, routing_id: bytes) -> None:
         """Tell the gateway that a connection has closed. Safe on any thread, and after `close`."""
         self._disconnects.append((self._gateway, ClientDisconnected(routing_id)))
-        self._waker.wake()
+        self._wake_pipe.wake()
 
     def run(self) -> None:
         """Run until both the log actor and the state machine have stopped or failed."""
@@ -170,12 +171,11 @@ class EventLoop:
 
     def close(self) -> None:
         """Close the local sockets. Call this after `run` has returned."""
-        self._waker.close()
         for slot in self._slots.values():
             slot.mailbox.close()
 
     def _run_until_stopped(self) -> None:
-        sources = (self._peers.socket, self._waker.fileno(), self._clients.socket)
+        sources = (self._peers.socket, self._wake_pipe.descriptor, self._clients.socket)
         poll_items: list[tuple[Any, int]] = [(source, POLLIN) for source in sources]
         timeout_ms = 0
         while not (self._log.has_stopped and self._machine.has_stopped):
@@ -192,7 +192,7 @@ class EventLoop:
             timeout_ms = self._compute_timeout_ms(now_us)
 
     def _handle_wakeup(self) -> None:
-        self._waker.clear()
+        self._wake_pipe.clear()
         while self._disconnects:
             slot, msg = self._disconnects.popleft()
             slot.from_port.append(msg)
@@ -260,7 +260,7 @@ class EventLoop:
         while (batch := self._background_batches.get()) is not None:
             # The loop's thread dispatches the outbox, because it owns the TCP sockets.
             self._background_results.append(self._run_turn(self._log, batch))
-            self._waker.wake()
+            self._wake_pipe.wake()
 
     def _run_turn(self, slot: _ActorSlot, batch: list[Message]) -> Outbox:
         actor = slot.actor

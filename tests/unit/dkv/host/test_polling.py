@@ -1,11 +1,35 @@
 """The pipe with which threads wake each other."""
 
 import os
+import select
 import weakref
 
 import pytest
 
-from dkv._host.polling import WakePipe
+from dkv._host.polling import POLL_FUNCTION, POLLIN, WakePipe, create_poll
+
+
+def is_readable(pipe: WakePipe) -> bool:
+    poll = create_poll(getattr(select, POLL_FUNCTION))
+    poll.register(pipe.descriptor, POLLIN)
+    return bool(poll.poll(0))
+
+
+def test_pipe_is_readable_between_wake_and_clear() -> None:
+    pipe = WakePipe()
+    assert not is_readable(pipe)
+    pipe.wake()
+    pipe.wake()
+    assert is_readable(pipe)
+    pipe.clear()
+    assert not is_readable(pipe)
+
+
+def test_wake_does_not_block_when_the_pipe_is_full() -> None:
+    pipe = WakePipe()
+    for _ in range(70_000):  # A pipe holds 64 KiB.
+        pipe.wake()
+    assert is_readable(pipe)
 
 
 @pytest.mark.posix("Windows uses a pair of sockets")
