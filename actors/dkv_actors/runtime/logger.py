@@ -14,12 +14,12 @@ import json
 import logging
 import sys
 import time
-from collections import Counter
 from datetime import UTC, datetime
 
 from dkv._host.text import printable
 from dkv._redaction import redact
 from dkv_actors.core.messages.messages import Reason
+from dkv_actors.runtime.log_rate_limit import RateLimitFilter
 
 LEVELS = {
     "debug": logging.DEBUG,
@@ -47,32 +47,6 @@ _UNLIMITED_REASONS = (
 )
 
 _logger = logging.getLogger("dkv_actors")
-
-
-class RateLimitFilter(logging.Filter):
-    """Passes one record per second for each reason. Errors always pass.
-
-    A record that passes gets the attribute `suppressed`: the number of records with the same
-    reason that were dropped before it.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._last_passed_s: dict[str, float] = {}
-        self._suppressed: Counter[str] = Counter()
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        """Return whether to write the record."""
-        reason = _reason(record)
-        is_limited = record.levelno < logging.ERROR and reason not in _UNLIMITED_REASONS
-        # The difference is negative if the clock was set back, which must not silence the log.
-        elapsed_s = record.created - self._last_passed_s.get(reason, 0)
-        if is_limited and 0 <= elapsed_s < _RATE_LIMIT_INTERVAL_S:
-            self._suppressed[reason] += 1
-            return False
-        self._last_passed_s[reason] = record.created
-        record.suppressed = self._suppressed.pop(reason, 0)
-        return True
 
 
 class _NodeFormatter(logging.Formatter):
@@ -155,7 +129,7 @@ def configure_logging(node: str, level: str, log_format: str = "text") -> Stderr
         The installed handler.
     """
     handler = StderrHandler()
-    handler.addFilter(RateLimitFilter())
+    handler.addFilter(RateLimitFilter(_RATE_LIMIT_INTERVAL_S, _reason, _is_unlimited))
     handler.setFormatter(JsonFormatter(node) if log_format == "json" else TextFormatter(node))
     _logger.handlers = [handler]
     _logger.setLevel(LEVELS[level])
@@ -177,3 +151,7 @@ def log_event(level: str, reason: Reason, message: str, request_id: bytes = b"")
 
 def _reason(record: logging.LogRecord) -> str:
     return getattr(record, "reason", record.name)
+
+
+def _is_unlimited(record: logging.LogRecord) -> bool:
+    return record.levelno >= logging.ERROR or _reason(record) in _UNLIMITED_REASONS

@@ -7,40 +7,23 @@ other output, such as a traceback, as a warning.
 
 import json
 import logging
-import time
-from collections import Counter
+
+from dkv_actors.runtime.log_rate_limit import RateLimitFilter
 
 _THROTTLE_INTERVAL_S = 10
 
 
 class _JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
-        return json.dumps([record.levelname.lower(), record.getMessage()])
+        message = record.getMessage()
+        if suppressed := getattr(record, "suppressed", 0):
+            message += f" ({suppressed} more warnings suppressed)"
+        return json.dumps([record.levelname.lower(), message])
 
 
-class _ThrottleFilter(logging.Filter):
-    """Passes one record per message format and interval, and says how many it has suppressed."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._next_record_s: dict[str, float] = {}
-        self._suppressed_counts = Counter[str]()
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        now_s = time.monotonic()
-        kind = record.msg
-        if now_s < self._next_record_s.get(kind, 0):
-            self._suppressed_counts[kind] += 1
-            return False
-        if count := self._suppressed_counts.pop(kind, 0):
-            record.msg = f"{kind} ({count} more warnings suppressed)"
-        self._next_record_s[kind] = now_s + _THROTTLE_INTERVAL_S
-        return True
-
-
-# For warnings that clients can trigger at will.
+# For warnings that clients can trigger at will. Each message format has its own limit.
 throttled_logger = logging.getLogger("dkv_services.etcd.throttled")
-throttled_logger.addFilter(_ThrottleFilter())
+throttled_logger.addFilter(RateLimitFilter(_THROTTLE_INTERVAL_S, key=lambda record: record.msg))
 
 
 def configure_logging() -> None:

@@ -20,7 +20,7 @@ from dkv_services.admin.monitoring.cluster_status import (
 )
 from dkv_services.admin.monitoring.feature_level import describe_feature_level
 from dkv_services.formatting.json_values import JsonObject
-from dkv_services.formatting.text import format_size
+from dkv_services.formatting.text import format_duration, format_size
 
 _NODE_COLUMNS = (
     "node",
@@ -163,17 +163,17 @@ def _format_actor_cells(row: JsonObject) -> JsonObject:
     last_sync = None
     if row["last_sync_us"] is not None:
         age_s = row["last_sync_ago_ms"] / 1_000
-        last_sync = f"{_format_as_ms(row['last_sync_us'])}, {age_s:.1f} s ago"
+        last_sync = f"{format_duration(row['last_sync_us'])}, {age_s:.1f} s ago"
     return {
         **row,
         "busy": None if row["busy"] is None else f"{row['busy']:.1%}",
-        "longest_turn": _format_as_ms(row["turn_us_max"]),
+        "longest_turn": _format_duration_cell(row["turn_us_max"]),
         "last_sync": last_sync,
     }
 
 
-def _format_as_ms(duration_us: int | None) -> str | None:
-    return None if duration_us is None else f"{duration_us / 1_000:,.1f} ms"
+def _format_duration_cell(duration_us: int | None) -> str | None:
+    return None if duration_us is None else format_duration(duration_us)
 
 
 def _format_size_cell(size: int | None) -> str | None:

@@ -33,7 +33,7 @@ def test_each_actor_has_a_row_and_only_the_log_has_sync_times() -> None:
 def test_cells_are_formatted_with_units() -> None:
     rows = {row["actor"]: _format_actor_cells(dict(row)) for row in summarize_actors(STATUS)}
     columns = ("busy", "longest_turn", "last_sync")
-    assert [rows["log"][c] for c in columns] == ["25.0%", "1.5 ms", "1.2 ms, 2.3 s ago"]
+    assert [rows["log"][c] for c in columns] == ["25.0%", "1.50 ms", "1.25 ms, 2.3 s ago"]
     assert rows["state_machine"]["last_sync"] is None
 
 
