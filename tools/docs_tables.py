@@ -18,8 +18,12 @@ from dkv_actors.runtime.metric_families import MetricDescription
 from dkv_actors.runtime.monitoring import metrics
 from dkv_services.backup.agent.metrics import BACKUP_METRICS
 
-DOCS = Path(__file__).resolve().parents[1] / "docs"
-PAGES = (DOCS / "operations" / "reference.md", DOCS / "protocol.md")
+ROOT = Path(__file__).resolve().parents[1]
+PAGES = (
+    ROOT / "docs/operations/reference.md",
+    ROOT / "docs/protocol.md",
+    ROOT / "bindings/conformance/README.md",
+)
 TABLE_BLOCK = re.compile(
     r"(?P<start><!-- table (?P<name>\w+) -->\n).*?(?P<end><!-- end -->)", re.DOTALL
 )

@@ -45,8 +45,9 @@ def main(
 
     The tests run against a simulated cluster that injects faults, so no real cluster is needed. CMD
     starts the library's test driver, a program that executes commands from its standard input.
-    docs/protocol.md specifies the driver and the rules. Rules C1 to C7 are checked in every test.
-    Exits with code 1 if a safety rule is violated, and with 0 if only advice is skipped.
+    bindings/conformance/README.md specifies the driver and lists the rules. Rules C1 to C7 are
+    checked in every test. Exits with code 1 if a safety rule is violated, and with 0 if only advice
+    is skipped.
     """
     if unknown := [rule for rule in rules if rule not in RULES]:
         raise click.UsageError(f"unknown rule {unknown[0]}; use --list to see all rules")

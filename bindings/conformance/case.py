@@ -1,6 +1,6 @@
 """Building blocks for conformance test cases: registration, assertions and fault injection.
 
-The assertions examine the JSON outcomes that the driver reports (see docs/protocol.md), and raise
+The assertions examine the JSON outcomes that the driver reports (see README.md), and raise
 `ConformanceError`.
 """
 

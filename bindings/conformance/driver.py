@@ -1,7 +1,7 @@
 """Runs a driver: a program that wraps the client library (language binding) under test.
 
 The driver reads one JSON command per line from stdin, and writes one JSON outcome per line to
-stdout, as docs/protocol.md specifies. A driver that deviates from this fails the current test case.
+stdout, as README.md specifies. A driver that deviates from this fails the current test case.
 """
 
 import contextlib

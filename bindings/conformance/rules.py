@@ -1,6 +1,6 @@
 """The rules for clients, each marked as needed for safety or as advice.
 
-docs/protocol.md explains each rule, and `make regenerate` copies this list there.
+docs/protocol.md explains each rule, and `make regenerate` copies this list to README.md.
 
 Rule ids are permanent, and the id of a removed rule is never reused.
 """

@@ -81,6 +81,8 @@ subtrees:
       - file: docs/operations/reference
       - file: docs/limits
       - file: docs/protocol
+        entries:
+          - file: bindings/conformance/README
       - file: docs/stability
       - file: CHANGELOG
 

@@ -2,7 +2,7 @@
 
     python -m tests.system.conformance.library
 
-The driver translates the JSON commands of docs/protocol.md into calls of `AsyncClient`. It adds no
+The driver translates the conformance kit's JSON commands into calls of `AsyncClient`. It adds no
 retries or ordering of its own, so that the kit tests only the library.
 
 In that JSON, "n" is the id of a command, "guard" makes a transaction

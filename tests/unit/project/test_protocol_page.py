@@ -22,7 +22,6 @@ from dkv._limits import (
 from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.schema import Argument, BuiltInRole, OperationKind
 from dkv._protocol.txn import RELATIONS, TARGETS
-from dkv_actors.core.kv.reads.range_index import MAX_WATCHED_PREFIX_LENGTHS, MAX_WATCHED_RANGES
 from dkv_actors.core.limits import (
     MAX_LEASES,
     MAX_SHORT_LEASE_TTL_MS,
@@ -115,24 +114,29 @@ def test_documented_request_limits_match_defaults() -> None:
 
 
 def test_documented_fixed_limits_match_constants() -> None:
-    state = StateLimits()
     phrases = (
-        f"{state.sessions_max:,} sessions, and {state.sessions_per_name_max:,} per",
         f"{MAX_TXN_LIST_LENGTH} comparisons or operations in one array",
         f"{MAX_TXN_PARTS:,} comparisons and {MAX_TXN_PARTS:,} operations in total",
         f"{MAX_TXN_DEPTH} levels",
         f"{MAX_SUB_REVISIONS:,} changes (a moved key counts as two)",
         f"{MAX_TXN_KEYS:,} existing keys",
         f"in ms, which is at least {MIN_LEASE_TTL_MS:,}",
-        f"{MAX_LEASES:,} leases, each with up to {MAX_IMPLICIT_KEYS:,} keys",
-        f"last {RESERVED_LEASES:,} slots are reserved for leases with a `ttl_ms` of at most "
-        f"{MAX_SHORT_LEASE_TTL_MS:,}",
-        f"{MAX_WATCHES:,} per node, {MAX_WATCHES_PER_PRINCIPAL:,} per certificate name",
-        f"{MAX_WATCHES_PER_CONNECTION:,} per connection",
-        f"{MAX_WATCHED_PREFIX_LENGTHS} different lengths",
-        f"{MAX_WATCHED_RANGES} other ranges",
     )
     assert [phrase for phrase in phrases if phrase not in " ".join(PAGE.split())] == []
+
+
+def test_linked_limits_match_constants() -> None:
+    """The specification links to docs/limits.md for the numbers of leases, sessions and watches."""
+    state = StateLimits()
+    phrases = (
+        f"| {state.sessions_max:,} | {state.sessions_per_name_max:,} |",
+        f"| Keys attached to one lease | {MAX_IMPLICIT_KEYS:,},",
+        f"| {MAX_LEASES:,}, of which the last {RESERVED_LEASES:,} are reserved for TTLs of at most "
+        f"{MAX_SHORT_LEASE_TTL_MS // 1000} s |",
+        f"| {MAX_WATCHES:,} | {MAX_WATCHES_PER_PRINCIPAL:,} | {MAX_WATCHES_PER_CONNECTION:,} |",
+    )
+    page = (DOCS / "limits.md").read_text()
+    assert [phrase for phrase in phrases if phrase not in page] == []
 
 
 def test_every_client_rule_is_documented() -> None:
