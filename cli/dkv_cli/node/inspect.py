@@ -33,10 +33,12 @@ def inspect(ctx: click.Context, directory: Path, output_format: str) -> None:
     if output_format == "json":
         click.echo(json.dumps({**report, "problem": str(problem) if problem else None}, indent=2))
     else:
-        width = max(map(len, report))
-        for name, value in report.items():
-            click.echo(f"{name.replace('_', ' '):<{width}}  {_format_value(value)}")
-        click.echo(f"\n{problem or 'Data directory OK: a node can start from it.'}")
+        if report:
+            width = max(map(len, report))
+            for name, value in report.items():
+                click.echo(f"{name.replace('_', ' '):<{width}}  {_format_value(value)}")
+            click.echo()
+        click.echo(problem or "Data directory OK: a node can start from it.")
     ctx.exit(int(problem.exit_code) if problem else 0)
 
 
