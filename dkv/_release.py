@@ -10,9 +10,8 @@ still downgrade. Appending fields to a message does not require a new level, unl
 part of a log entry.
 
     1        Every log before BOOTSTRAPPED, the entry that completes the cluster's bootstrap.
-    2 to 5   Releases up to 1.0.0rc1, whose data directories and peers are refused.
-    6        dkv 1.0 to 1.4.
-    7        dkv 2.0: `take`, with leases that keep their keys, and the compare target `present`.
+    6        Everything that declares no higher level. The numbers 2 to 5 are not used.
+    7        `take`, with leases that keep their keys, and the compare target `present`.
 
 A released level never changes. `tests/storage/golden` lists what each level contains, and has files
 that were written at it.

@@ -73,7 +73,7 @@ class Record(Struct, frozen=True, omit_defaults=True):
         last_run: The latest attempt of a scheduled run. Its due time never decreases.
         skipped: The latest span of skipped runs.
         previous_failure: The latest attempt before `latest_attempt` that has failed or was
-            interrupted, unless one has succeeded since. A replica before 1.2.1 drops it.
+            interrupted, unless one has succeeded since.
         triggered_run: The latest attempt of a triggered run. In `last_run`, it would move the due
             times. A replica before 2.0.0 drops it, and the next field.
         triggered_last: Whether `triggered_run` was claimed after `last_run`.

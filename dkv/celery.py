@@ -353,8 +353,7 @@ def _read_prefix(settings: Any) -> str:
         raise Misconfigured(
             "this application needs a key prefix of its own; set "
             'app.conf.beat_dkv_prefix = "jobs/shop/", or in the Django settings '
-            'CELERY_BEAT_DKV_PREFIX = "jobs/shop/". If you have used the example of dkv 1.1.0, '
-            'keep "jobs/beat/", because beats with different prefixes each send every task'
+            'CELERY_BEAT_DKV_PREFIX = "jobs/shop/"'
         )
     return prefix.removesuffix("/") + "/"
 

@@ -126,8 +126,8 @@ def check_settings(settings: Settings) -> None:
     max_level = settings.raft.max_feature_level
     if max_level is not None and not MIN_SUPPORTED_LEVEL <= max_level <= INT_MAX:
         raise Misconfigured(
-            f"--feature-level-max must be at least {MIN_SUPPORTED_LEVEL} (the feature level of "
-            f"dkv 1.0) and below 2^63, got {max_level}"
+            f"--feature-level-max must be at least {MIN_SUPPORTED_LEVEL} and below 2^63, "
+            f"got {max_level}"
         )
     if min(settings.policy) < 0:
         raise Misconfigured("--quota and the limits on history must not be negative")

@@ -20,7 +20,7 @@ from dkv_actors.core.kv.revision_gaps import FIXED_JUMP, Gap
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.catalog import Chain, Timeline
 from dkv_services.backup.chain import read_versions
-from dkv_services.backup.file_format import BackupError, ObsoleteBackupError
+from dkv_services.backup.file_format import BackupError
 from dkv_services.backup.object_store import StorageError
 from dkv_services.backup.repository import IdentityError, ObjectError, Repository
 from dkv_services.backup.restore_point import (
@@ -84,8 +84,6 @@ def find_relation(repository: Repository, first: Timeline, second: Timeline) -> 
         return _compare(repository.streaming(), first_chain, second_chain) or by_names
     except IdentityError:
         return by_names  # It may be another cluster's key, or one that was rotated since a restore.
-    except ObsoleteBackupError:
-        return Kinship.RELATED  # An upgrade from such a version leaves its timeline behind.
     except (ObjectError, StorageError):  # A bucket may have archived or lost a base.
         return Kinship.UNKNOWN
 

@@ -14,7 +14,6 @@ the version ids detects a backup that does not match the store it was taken from
 
 import struct
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from hashlib import blake2b
 from typing import IO, Any, NamedTuple, Protocol, cast
 from zlib import crc32
@@ -56,17 +55,6 @@ _TRAILER = 3
 
 class BackupError(Misconfigured):
     """A file is not a backup, is corrupt or inconsistent, or has an unsupported format."""
-
-
-class ObsoleteBackupError(Misconfigured):
-    """A backup was written by dkv 0.5. It is not damaged, so this is no `BackupError`."""
-
-    def __init__(self, name: str) -> None:
-        super().__init__(
-            f"{name} was written by dkv 0.5, whose backups this version cannot read; restore it "
-            'with dkv 1.0.0, then upgrade or save a new snapshot (see "Move from an earlier '
-            'version" in CHANGELOG.md)'
-        )
 
 
 class BackupHeader(NamedTuple):
@@ -147,16 +135,6 @@ def header_from_metadata(metadata: BackupMetadata, timestamp_ms: int) -> BackupH
     """
     leases = ungroup_leases(metadata.leases)
     return parse_header(asdict(metadata) | {"leases": leases, "timestamp_ms": timestamp_ms})
-
-
-def refuse_obsolete_header(packed: bytes, name: str) -> None:
-    """Raise `ObsoleteBackupError` if dkv 0.5 wrote this header of a snapshot or a segment.
-
-    The format number would not prove that, because a single flipped bit can lower it.
-    """
-    with suppress(ValueError, TypeError, RecursionError):
-        if "compacted" in unpack(packed):
-            raise ObsoleteBackupError(name)
 
 
 def parse_lease(lease: Any, ttl_ms: Any, owner: Any, *_future_fields: Any) -> BackupLease:
@@ -276,11 +254,6 @@ class RecordReader:
             raise self._error("the backup header is missing")
         return content
 
-    def _refuse_obsolete(self) -> None:
-        """Raise `ObsoleteBackupError` if that explains an unsupported first line."""
-        with suppress(BackupError):
-            refuse_obsolete_header(self._read_header(), self._name)
-
     def versions(self) -> Iterator[list[Version]]:
         """Yield the versions in batches, and verify the trailer after the last batch."""
         count = 0
@@ -378,7 +351,6 @@ class BackupReader(RecordReader):
         if not line.startswith(_MAGIC) or not line.endswith(b"\n") or not number.isdigit():
             raise BackupError(f"{self._name} is not a dkv backup, or its header is corrupt")
         if int(number) not in READABLE_FORMATS:
-            self._refuse_obsolete()
             raise BackupError(
                 f"{self._name} uses backup format {int(number)}, which this version of dkv cannot "
                 "read; restore it with the version that saved it"

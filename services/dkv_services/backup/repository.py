@@ -61,7 +61,7 @@ class IdentityError(Misconfigured):
 class Repository:
     """Reads the objects at a URL. Not thread-safe.
 
-    All reads may raise `ObjectError`, `IdentityError`, `ObsoleteBackupError` or `StorageError`.
+    All reads may raise `ObjectError`, `IdentityError` or `StorageError`.
 
     Args:
         store: The storage at the URL.

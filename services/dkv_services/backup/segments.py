@@ -78,7 +78,6 @@ class SegmentReader(RecordReader):
         line = self._read_line()
         if line not in map(_first_line, READABLE_FORMATS):
             if line.startswith(_MAGIC):
-                self._refuse_obsolete()
                 raise self._error("unknown format; use the version of dkv that wrote it")
             raise self._error("the object is corrupt, or was not written by the backup agent")
         content = self._read_header()

@@ -52,7 +52,6 @@ def verify_timeline(
 
     Raises:
         IdentityError: No identity can decrypt one of the objects.
-        ObsoleteBackupError: The timeline has a format that is no longer read.
         StorageError: The store failed, which says nothing about the state of its objects.
     """
     damage = _Verifier(repository, timeline, on_progress).run()

@@ -26,9 +26,7 @@ from dkv.client._config.contexts import Context
 from dkv.client._config.target import TargetOptions
 from dkv_actors.core.backoff_timer import BackoffTimer
 from dkv_actors.runtime.storage.data_dir import has_log, open_lock
-from dkv_actors.runtime.storage.errors import older_format_error
 from dkv_actors.runtime.storage.restore_marker import has_data
-from dkv_actors.runtime.storage.watermark import has_older_format
 from dkv_services.admin.bundles import write_bundle
 from dkv_services.certs.provisioning import provision_cluster
 from dkv_services.certs.writing import create_ignored_directory
@@ -144,7 +142,7 @@ class LocalCluster:
 
     Raises:
         FileError: Another user may have planted a file in the directory, or a link to it.
-        FatalError: The directory is in use or has an older format, or a port is unavailable.
+        FatalError: The directory is in use, or a port is unavailable.
         CertificateError: The certificates cannot be created.
     """
 
@@ -165,8 +163,6 @@ class LocalCluster:
             for path in (directory / "lock", *directory.glob("logs/*"), directory / "logs"):
                 check_output(path)
         directory = directory.resolve()
-        if any(has_older_format(directory / name) for name in _NODE_NAMES):
-            raise older_format_error(directory, "dkv local --restore backup.dkv")
         _create_directory(directory)
         _lock_directory(directory)
         _check_ports(peer_port, client_port)

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 
 from dkv_actors.core.kv.access import revocation_id, unpack_access
 from dkv_services.backup.catalog import Timeline
-from dkv_services.backup.file_format import ObsoleteBackupError
 from dkv_services.backup.object_store import StorageError
 from dkv_services.backup.repository import IdentityError, ObjectError, Repository
 
@@ -68,7 +67,7 @@ def _read_newest_access(
         if timeline.newest and item.access_tag == timeline.newest.access_tag:
             try:
                 return repository.read_access(item)
-            except (IdentityError, ObjectError, ObsoleteBackupError) as error:
+            except (IdentityError, ObjectError) as error:
                 problem = str(error)
             except StorageError as error:  # A bucket may have archived this copy, but not a base.
                 storage_error = error

@@ -17,9 +17,7 @@ those of the release that introduced them.
     schedules.json     The records of scheduled tasks.
     released           An empty file that keeps the directory from being recorded again.
 
-The data directories of the `REFUSED_RELEASES` are kept to test that they are refused.
+A release has the first three only if they differ from those of every earlier release.
 
 `make regenerate` records the current release, until that has been released.
 """
-
-REFUSED_RELEASES = ("0.5", "1.0.0rc1")

@@ -28,6 +28,8 @@ from tests.storage.golden import (
 from tests.support.compatibility.releases import CURRENT, RELEASES, is_released
 from tests.support.host.isolation import isolated
 
+_DETERMINISTIC_FILES = ("levels.json", "log.jsonl", "messages.json")
+
 
 @isolated()
 def main() -> None:
@@ -47,7 +49,15 @@ def main() -> None:
         # Copy last, so that a failure leaves nothing behind.
         CURRENT.mkdir(exist_ok=True)
         for file in staging.iterdir():
-            shutil.copyfile(file, CURRENT / file.name)
+            if file.name in _DETERMINISTIC_FILES and _is_in_earlier_release(file):
+                (CURRENT / file.name).unlink(missing_ok=True)
+            else:
+                shutil.copyfile(file, CURRENT / file.name)
+
+
+def _is_in_earlier_release(file: Path) -> bool:
+    earlier = (path for path in RELEASES.glob(f"*/{file.name}") if path.parent != CURRENT)
+    return any(path.read_bytes() == file.read_bytes() for path in earlier)
 
 
 def _can_read_node_files() -> bool:

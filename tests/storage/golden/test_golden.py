@@ -30,23 +30,15 @@ from dkv_actors.core.messages.codec import decode_frame, encode_frame
 from dkv_actors.core.messages.entries import Entry, EntryKind
 from dkv_actors.core.messages.messages import PEER_MESSAGE_TYPES
 from dkv_actors.core.messages.payloads import read_batch
-from tests.storage.golden import (
-    REFUSED_RELEASES,
-    log,
-    peer_messages,
-    sample_node,
-    sample_repository,
-)
+from tests.storage.golden import log, peer_messages, sample_node, sample_repository
 from tests.support.compatibility.releases import RELEASES, is_released
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
 
-REFUSED = [RELEASES / release / "directory.tar.gz" for release in REFUSED_RELEASES]
-
 
 def for_each_release_with(name: str) -> pytest.MarkDecorator:
-    """Run a test for each release that has this file in a supported format."""
-    releases = sorted(path.parent for path in RELEASES.glob(f"*/{name}") if path not in REFUSED)
+    """Run a test for each release that has this file."""
+    releases = sorted(path.parent for path in RELEASES.glob(f"*/{name}"))
     return pytest.mark.parametrize("release", releases, ids=[path.name for path in releases])
 
 
@@ -255,5 +247,7 @@ def test_the_golden_files_exist() -> None:
         "1.0/log.jsonl",
         "1.0/messages.json",
         "1.0/directory.tar.gz",
+        "2.0/levels.json",
+        "2.0/log.jsonl",
     ):
         assert (RELEASES / name).exists()

@@ -100,7 +100,7 @@ def test_one_error_names_all_refused_entries(
 @pytest.mark.parametrize(
     ("setting", "value", "advice"),
     [
-        ("beat_dkv_prefix", None, 'CELERY_BEAT_DKV_PREFIX = "jobs/shop/".*keep "jobs/beat/"'),
+        ("beat_dkv_prefix", None, 'CELERY_BEAT_DKV_PREFIX = "jobs/shop/"'),
         ("beat_dkv_max_attempts", 0, "positive integer"),
         ("beat_cron_starting_deadline", 0, "skip every run"),
     ],

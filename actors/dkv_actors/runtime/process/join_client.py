@@ -25,7 +25,6 @@ from dkv._ids import WILDCARD_HOSTS, Address
 from dkv._protocol import ops
 from dkv._protocol.results import JoinInfoResult
 from dkv._protocol.status import JoinResult
-from dkv._release import MIN_SUPPORTED_LEVEL
 from dkv_actors.core.cluster.discovery import NodeInfo, Stage
 from dkv_actors.core.raft.configuration import Configuration, unpack_configuration
 from dkv_actors.runtime.process.joining import Answers, JoinPendingError
@@ -141,12 +140,6 @@ def ask_peers(contacts: Sequence[Address], credentials: PeerCredentials | None) 
 
 def _ask_peer(contact: Address, credentials: PeerCredentials | None) -> NodeInfo:
     info = JoinInfoResult.from_wire(_request(ops.JoinInfo(), [contact], credentials))
-    if info.feature_level < MIN_SUPPORTED_LEVEL:
-        # An older leader would accept this node as a member, but could never replicate to it.
-        raise _UnreachableError(
-            f"{info.node} runs an older release of dkv, which cannot share a cluster with this "
-            "version; see docs/operations/upgrade.md"
-        )
     return NodeInfo.from_result(info)
 
 

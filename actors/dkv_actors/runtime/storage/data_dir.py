@@ -32,11 +32,10 @@ from dkv._host.git import GITIGNORE, exclude_matching, ignore_directory
 from dkv._host.shared_directories import check_directory, find_entry
 from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.runtime.storage.disk_space import FileDiskSpace, has_free_space
-from dkv_actors.runtime.storage.errors import older_format_error
 from dkv_actors.runtime.storage.file_guard import FileGuard
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from dkv_actors.runtime.storage.state_db import SqliteStateStore
-from dkv_actors.runtime.storage.watermark import FileWatermarkStore, has_older_format
+from dkv_actors.runtime.storage.watermark import FileWatermarkStore
 
 # The lock file is not listed: it contains no data, and exists before the directory is checked.
 _NODE_FILE_PATTERNS = (
@@ -193,7 +192,7 @@ class DataDirectory:
         log: The log store, once `log_store` has opened it.
 
     Raises:
-        FatalError: The directory cannot be created or written, is in use, or has an older format.
+        FatalError: The directory cannot be created or written, or is in use.
     """
 
     def __init__(
@@ -204,8 +203,6 @@ class DataDirectory:
         *,
         create_parents: bool = False,
     ) -> None:
-        if has_older_format(directory):
-            raise older_format_error(directory)
         self.path = directory
         self._warn = warn
         self._wake = wake

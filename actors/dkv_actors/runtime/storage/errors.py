@@ -84,18 +84,3 @@ def storage_errors(path: Path) -> Iterator[None]:
 def _environment_error(path: Path | str, reason: object, remedy: str) -> FatalError:
     message = f"cannot read or write {path}: {reason}; {remedy}, then start dkv again"
     return FatalError(ExitCode.DISK_UNWRITABLE, message)
-
-
-def older_format_error(
-    directory: Path, restore_command: str = "dkv restore backup.dkv"
-) -> FatalError:
-    """Return the refusal of a directory whose data must be moved with `restore_command`."""
-    return FatalError(
-        ExitCode.WRONG_DIRECTORY,
-        f"{directory} was written by an older release of dkv, and this version cannot use it. "
-        "To keep its data, start the cluster with the release that wrote it, and run `dkvctl "
-        "snapshot save backup.dkv` with that release. Then stop the cluster, move the "
-        f"directory aside, and run `{restore_command}` with dkv 1.0.0 "
-        '(see "Move from an earlier version" in CHANGELOG.md). To start empty instead, only move '
-        "the directory aside",
-    )

@@ -25,9 +25,9 @@ from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.log_store import HardState
 from dkv_actors.runtime.storage import start_checks
 from dkv_actors.runtime.storage.data_dir import open_state
-from dkv_actors.runtime.storage.errors import older_format_error, storage_errors
+from dkv_actors.runtime.storage.errors import storage_errors
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
-from dkv_actors.runtime.storage.watermark import FileWatermarkStore, has_older_format
+from dkv_actors.runtime.storage.watermark import FileWatermarkStore
 from dkv_actors.state_machine.state_check import load_state
 
 # The state patterns also match state.N.db, which holds a snapshot from the leader.
@@ -40,8 +40,7 @@ def copy_data_directory(directory: Path, scratch: Path | None = None) -> Iterato
 
     Raises:
         Misconfigured: The path is not a data directory, or root has found a link in it.
-        FatalError: The directory is locked by a running node, has an older format, or cannot be
-            copied.
+        FatalError: The directory is locked by a running node, or cannot be copied.
     """
     with ExitStack() as exit_stack:
         try:
@@ -64,8 +63,6 @@ def copy_data_directory(directory: Path, scratch: Path | None = None) -> Iterato
 def _list_data_files(directory: Path) -> list[Path]:
     if not exists(directory / "log.db"):
         raise Misconfigured(f"{directory} is not a data directory: log.db not found")
-    if has_older_format(directory):
-        raise older_format_error(directory)
     _check_not_in_use(directory)
     return list_matching(directory, *_FILE_PATTERNS)
 

@@ -25,7 +25,7 @@ from dkv_actors.core.log_store import (
     LogStats,
 )
 from dkv_actors.core.messages.entries import Entry, LogPosition, compute_checksum
-from dkv_actors.runtime.storage.errors import older_format_error, storage_error, storage_errors
+from dkv_actors.runtime.storage.errors import storage_error, storage_errors
 from dkv_actors.runtime.storage.file_guard import FileGuard
 from dkv_actors.runtime.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database
 
@@ -108,7 +108,11 @@ class SqliteLogStore:
     def _decode_hard_state(self, packed: bytes) -> HardState:
         format_version, *fields = unpack(packed, use_list=False)
         if format_version < DIRECTORY_FORMAT:
-            raise older_format_error(self._db.path.parent)
+            raise FatalError(
+                ExitCode.WRONG_DIRECTORY,
+                f"data directory {self._db.path.parent} has format {format_version}, which this "
+                "version of dkv cannot read; use the version that wrote it, or another directory",
+            )
         if format_version > DIRECTORY_FORMAT:
             raise FatalError(
                 ExitCode.UPGRADE_REQUIRED,

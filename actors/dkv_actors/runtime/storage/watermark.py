@@ -18,7 +18,6 @@ have reached. If a member later has a shorter log, its data directory was replac
 """
 
 import os
-import re
 import struct
 from errno import ENOSPC
 from hashlib import blake2b
@@ -26,33 +25,16 @@ from pathlib import Path
 
 from dkv._host.disk import sync_data, sync_file
 from dkv._host.files import exists, is_same_file, sync_directory
-from dkv_actors.core.log_store import DIRECTORY_FORMAT, Watermark
+from dkv_actors.core.log_store import Watermark
 from dkv_actors.core.messages.entries import CHECKSUM_BYTES
 from dkv_actors.core.messages.messages import DiskAck
 from dkv_actors.runtime.storage.errors import storage_error
 
 SLOT_BYTES = 4096
-# The digit is `DIRECTORY_FORMAT`, so that `has_older_format` need not open log.db.
 _MAGIC = b"dkvmark5"
-_ANY_MAGIC = re.compile(rb"dkv[a-z]{4}(?P<format>\d)")
 _HEADER = struct.Struct(f">8sQqqqq{CHECKSUM_BYTES}s")
 _DIGEST_BYTES = 16
 _ACK = struct.Struct(">qq")
-
-
-def has_older_format(directory: Path) -> bool:
-    """Return whether an older release has written a data directory, without changing any file.
-
-    log.db also records its format, but SQLite rewrites a database and its WAL when it opens them.
-    """
-    try:
-        with (directory / "watermark").open("rb") as file:
-            magics = [_ANY_MAGIC.match(file.read(SLOT_BYTES)) for _slot in range(2)]
-    except OSError:
-        return False  # The directory is new, or the startup checks will report the problem.
-    # A flipped bit can lower the digit in one slot, so the higher digit decides.
-    formats = [int(magic["format"]) for magic in magics if magic]
-    return max(formats, default=DIRECTORY_FORMAT) < DIRECTORY_FORMAT
 
 
 class FileWatermarkStore:

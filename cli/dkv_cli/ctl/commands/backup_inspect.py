@@ -40,7 +40,6 @@ from dkv_services.backup.audit_trail import AuditTrail
 from dkv_services.backup.catalog import Timeline
 from dkv_services.backup.coverage import Span, SpanStatus
 from dkv_services.backup.encryption import AgeIdentity
-from dkv_services.backup.file_format import ObsoleteBackupError
 from dkv_services.backup.forks import FORK_ADVICE, FORK_PROBLEM, describe_branches
 from dkv_services.backup.repository import Repository
 from dkv_services.backup.restore_point import RestoreTarget, select_timeline
@@ -94,17 +93,10 @@ def verify(
     records: list[dict[str, Any]] = []
     timelines = _select_timelines(repository, timeline)
     for selected in timelines:
-        try:
-            with ProgressBar() as bar:
-                on_progress = partial(bar.show, f"verifying {selected.id}")
-                result = verify_timeline(repository, selected, on_progress)
-        except ObsoleteBackupError as error:
-            # Retention never removes other timelines, so they must not fail every later check.
-            if not records and selected is timelines[-1]:
-                raise
-            print_warning(f"timeline {selected.id} is skipped: {error}")
-        else:
-            records.append(verification_to_json(result))
+        with ProgressBar() as bar:
+            on_progress = partial(bar.show, f"verifying {selected.id}")
+            result = verify_timeline(repository, selected, on_progress)
+        records.append(verification_to_json(result))
     print_timelines(global_options.output_format, records)
     if not timeline and (branches := describe_branches(timelines)):
         raise CommandError(f"{FORK_PROBLEM}; {FORK_ADVICE}{branches}", Exit.UNHEALTHY)
@@ -114,8 +106,7 @@ def verify(
             "objects, or move the corrupt ones away and restart the agent",
             Exit.UNHEALTHY,
         )
-    is_complete = len(records) == len(timelines)
-    print_note("all objects are intact" if is_complete else "all other objects are intact")
+    print_note("all objects are intact")
 
 
 @click.command(cls=CtlCommand)

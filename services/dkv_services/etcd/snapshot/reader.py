@@ -29,7 +29,6 @@ from dkv_services.backup.file_format import (
     BackupError,
     BackupHeader,
     parse_header,
-    refuse_obsolete_header,
 )
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.snapshot import layout
@@ -147,7 +146,6 @@ class SnapshotReader:
             return _DEFAULT_HEADER
         if len(packed) > _MAX_HEADER_BYTES:
             raise CorruptDatabaseError("dkv's header is too large")
-        refuse_obsolete_header(packed, self._name)
         stored_format = self._database.get(layout.DKV, layout.FORMAT_KEY)
         try:
             if stored_format != b"%d" % FORMAT:
@@ -156,7 +154,7 @@ class SnapshotReader:
             check_saved_access(header.access)
         except (ValueError, TypeError, LookupError, AttributeError, Misconfigured):
             raise CorruptDatabaseError(
-                "dkv's header is malformed, or from a newer version"
+                "dkv's header is malformed, or from another version"
             ) from None
         return header
 

@@ -7,7 +7,6 @@ from hashlib import sha256
 from pathlib import Path
 from random import Random
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -20,7 +19,6 @@ from dkv_services.backup.file_format import (
     BackupError,
     BackupHeader,
     BackupSummary,
-    ObsoleteBackupError,
     verify_backup,
 )
 from dkv_services.etcd.proto import etcd_pb2 as pb
@@ -113,13 +111,6 @@ def etcd_writer(rows: Iterable[tuple[bytes, bytes]]) -> BoltWriter:
 def tree_database() -> bytearray:
     """Return a database with leaves at pages 2 and 11, and their branch at page 12."""
     return finish(etcd_writer([put(2, b"a", 8 * PAGE), put(3, b"b"), put(4, b"c")]))
-
-
-def test_snapshot_of_dkv_0_5_is_refused_with_advice() -> None:
-    writer = etcd_writer([put(2, b"a")])
-    writer.bucket(layout.DKV).add(layout.HEADER_KEY, msgspec.msgpack.encode({"compacted": 0}))
-    with pytest.raises(ObsoleteBackupError, match=r"restore it with dkv 1\.0\.0"):
-        open_backup(io.BytesIO(with_hash(finish(writer))), "f")
 
 
 def test_dkv_gets_back_what_it_saved() -> None:

@@ -146,7 +146,7 @@ def test_removed_member_is_notified_once_unless_its_name_is_in_use() -> None:
     ] == [6, 1]
 
 
-@pytest.mark.parametrize("version", [2, 3], ids=["unknown", "1.0.0rc1"])
+@pytest.mark.parametrize("version", [2, 3])
 def test_peer_of_an_older_release_is_ignored_and_named_in_the_log(version: int) -> None:
     harness = RaftHarness(1)
     frame_from_n1 = bytes.fromhex(

@@ -299,7 +299,7 @@ def test_corrupt_hard_state_is_a_storage_fault(file: Path, statement: str) -> No
 
 @pytest.mark.parametrize(
     ("format_delta", "code", "advice"),
-    [(-1, ExitCode.WRONG_DIRECTORY, "dkv restore"), (1, ExitCode.UPGRADE_REQUIRED, "install")],
+    [(-1, ExitCode.WRONG_DIRECTORY, "cannot read"), (1, ExitCode.UPGRADE_REQUIRED, "install")],
 )
 def test_another_format_is_refused_with_advice(
     tmp_path: Path, format_delta: int, code: ExitCode, advice: str

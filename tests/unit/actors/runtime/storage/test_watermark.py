@@ -19,7 +19,7 @@ from dkv_actors.core.messages.entries import entry_position, genesis
 from dkv_actors.core.messages.messages import DeclareDataLost
 from dkv_actors.log.log import Log
 from dkv_actors.runtime.storage import start_checks
-from dkv_actors.runtime.storage.watermark import SLOT_BYTES, FileWatermarkStore, has_older_format
+from dkv_actors.runtime.storage.watermark import SLOT_BYTES, FileWatermarkStore
 from tests.support.stores import (
     MemoryDiskSpace,
     MemoryLogStore,
@@ -127,32 +127,6 @@ def test_corrupt_acknowledged_indexes_leave_rest_of_slot_valid(tmp_path: Path) -
         raw[SLOT_BYTES + byte] ^= 1
     path.write_bytes(raw)
     assert FileWatermarkStore(path).read() == NEWEST
-
-
-def test_magic_ends_with_the_directory_format(tmp_path: Path) -> None:
-    watermark_store = FileWatermarkStore(tmp_path / "watermark")
-    watermark_store.write(OLD)
-    watermark_store.close()
-    slot = (tmp_path / "watermark").read_bytes()[SLOT_BYTES:]
-    assert slot.startswith(b"dkvmark%d" % DIRECTORY_FORMAT)
-
-
-@pytest.mark.parametrize(
-    ("magics", "is_older"),
-    [
-        pytest.param((b"dkvmark2", b"dkvmark2"), True, id="older"),
-        pytest.param((b"", b"dkvabcd1"), True, id="unknown, with one slot written"),
-        pytest.param((b"dkvmark4", b"dkvmark5"), False, id="current, with a flipped bit"),
-        pytest.param((b"dkvmark9", b"dkvmark9"), False, id="newer"),
-        pytest.param((b"", b""), False, id="never written"),
-    ],
-)
-def test_older_format_is_recognized_by_the_magic(
-    tmp_path: Path, magics: tuple[bytes, bytes], is_older: bool
-) -> None:
-    slots = [magic.ljust(SLOT_BYTES, b"\0") for magic in magics]
-    (tmp_path / "watermark").write_bytes(b"".join(slots))
-    assert has_older_format(tmp_path) is is_older
 
 
 def test_truncated_file_reads_as_none(tmp_path: Path) -> None:
