@@ -13,9 +13,9 @@ messages, which the main thread passes to `log_event`.
 import json
 import logging
 import sys
-import time
 from datetime import UTC, datetime
 
+from dkv._host.clock import monotonic_us
 from dkv._host.text import printable
 from dkv._redaction import redact
 from dkv_actors.core.messages.messages import Reason
@@ -107,7 +107,7 @@ class StderrHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Write and flush one line."""
         line = self.format(record)
-        self.busy_since_us = time.monotonic_ns() // 1_000
+        self.busy_since_us = monotonic_us()
         try:
             sys.stderr.write(f"{line}\n")
             sys.stderr.flush()

@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dkv._errors import DkvError, ExitCode, FatalError, Misconfigured
+from dkv._host.clock import monotonic_us
 from dkv._host.file_lock import lock_file
 from dkv._host.files import exists
 from dkv._host.git import ignore_directory
@@ -119,10 +120,6 @@ def check_no_cluster(directory: Path) -> None:
             f"--dir, or move the data directories ({', '.join(used)}) elsewhere. To start the "
             "existing cluster, omit --restore"
         )
-
-
-def _now_us() -> int:
-    return time.monotonic_ns() // 1_000
 
 
 class LocalCluster:
@@ -399,8 +396,8 @@ class LocalCluster:
     def _report_not_ready(self, error: DkvError) -> None:
         """Report why the cluster is not ready yet, at increasing intervals."""
         # The timer starts here, so that the duration of a restore does not count as waiting.
-        self._log_backoff = self._log_backoff or BackoffTimer(_now_us())
-        if not self._is_stopping and self._log_backoff.is_due(_now_us()):
+        self._log_backoff = self._log_backoff or BackoffTimer(monotonic_us())
+        if not self._is_stopping and self._log_backoff.is_due(monotonic_us()):
             self._console.warn(format_waiting("the cluster", error))
 
     def _stop_nodes(self) -> None:

@@ -4,7 +4,6 @@ The cluster is useful without these ports, so any failure to set them up is only
 """
 
 import ssl
-import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from http import HTTPStatus
@@ -13,6 +12,7 @@ from itertools import count
 from pathlib import Path
 
 from dkv._errors import DkvError
+from dkv._host.clock import monotonic_us
 from dkv._host.extras import require_etcd_extra
 from dkv._host.tcp_port import listen
 from dkv._ids import Address
@@ -114,7 +114,7 @@ class LocalEtcd:
             self._console.warn(f"warning: {message}; choose another port with --etcd-port")
             return True
         except (OSError, HTTPException, DkvError) as error:
-            now_us = time.monotonic_ns() // 1_000
+            now_us = monotonic_us()
             self._log_backoff = self._log_backoff or BackoffTimer(now_us)
             if self._log_backoff.is_due(now_us):
                 self._console.warn(format_waiting("the etcd port", error))

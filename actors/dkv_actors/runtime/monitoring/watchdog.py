@@ -5,9 +5,9 @@ when its current step began. The watchdog only compares those times with the clo
 and takes no lock, so it works while other threads hang.
 """
 
-import time
 from collections.abc import Callable
 
+from dkv._host.clock import monotonic_us
 from dkv_actors.core.health import PARTS
 from dkv_actors.core.timing import STALL_US
 
@@ -30,6 +30,6 @@ class Watchdog:
 
     def stalled(self) -> list[str]:
         """Return the stalled parts, in the order of `dkv_actors.core.health.PARTS`."""
-        cutoff_us = time.monotonic_ns() // 1_000 - STALL_US
+        cutoff_us = monotonic_us() - STALL_US
         watched = self._busy_since_us
         return [part for part in PARTS if part in watched and 0 < watched[part]() < cutoff_us]

@@ -35,6 +35,7 @@ from typing import NamedTuple
 import zmq
 from zmq.utils import z85
 
+from dkv._host.clock import monotonic_us
 from dkv._host.heap import trim_heap
 from dkv._host.resources import count_page_faults
 from dkv._host.tcp_traffic import is_traffic_counted, read_traffic
@@ -189,7 +190,7 @@ class ZapHandler(threading.Thread):
             peers=len(self.connections[PEER_DOMAIN]),
             clients=len(clients),
             clients_max=clients.limits.capacity,
-            full=self.rejections.is_recent(_now_us()),
+            full=self.rejections.is_recent(monotonic_us()),
         )
 
     def run(self) -> None:
@@ -239,7 +240,7 @@ class ZapHandler(threading.Thread):
                 header, endpoint = monitor.recv_multipart()
                 event, descriptor = _EVENT.unpack(header)
                 if event == zmq.EVENT_ACCEPTED:
-                    if not connections.add(descriptor, _now_us()):
+                    if not connections.add(descriptor, monotonic_us()):
                         self._record_rejection()
                 elif event == zmq.EVENT_DISCONNECTED:
                     connections.note_disconnect(descriptor)
@@ -277,14 +278,14 @@ class ZapHandler(threading.Thread):
         to_close = [
             (connections, connection)
             for connections in self.connections.values()
-            for connection in select_connections_to_close(connections, read_traffic, _now_us())
+            for connection in select_connections_to_close(connections, read_traffic, monotonic_us())
         ]
         pause_s = max(_BUSY_POLL_MS / 1_000, _CHECK_PAUSE_FACTOR * (time.thread_time() - start_s))
         self._next_check_cpu_s = time.process_time() + (0 if to_close else pause_s)
         for connections, connection in to_close:
             if address := self._close_connection(connections, connection):
                 self.counters.add("connections_closed_input_backlog")
-                if self._backlog_closures.add(_now_us()) and self._log is not None:
+                if self._backlog_closures.add(monotonic_us()) and self._log is not None:
                     message = (
                         f"closed the connection from {address}: it sent data faster than this "
                         "node could read it"
@@ -329,14 +330,14 @@ class ZapHandler(threading.Thread):
     def _admit_client(self, user_id: str) -> bool:
         """Return whether the client port has a slot for this client, and log it if not."""
         key = "" if self._insecure else user_id  # In insecure mode all clients share one User-Id.
-        is_admitted = self.connections[CLIENT_DOMAIN].admit(key, _now_us())
+        is_admitted = self.connections[CLIENT_DOMAIN].admit(key, monotonic_us())
         if not is_admitted:
             self._record_rejection()
         return is_admitted
 
     def _record_rejection(self) -> None:
         # `add` returns whether a log line is due, which limits their rate.
-        if self.rejections.add(_now_us()) and self._log is not None:
+        if self.rejections.add(monotonic_us()) and self._log is not None:
             count = len(self.connections[CLIENT_DOMAIN])
             message = f"connection limit reached ({count} clients), rejecting new connections"
             self._log(
@@ -372,7 +373,3 @@ def _connect_monitor(context: Context, address: str) -> "zmq.Socket[bytes]":
     monitor.set(zmq.RCVHWM, 0)
     monitor.connect(address)
     return monitor
-
-
-def _now_us() -> int:
-    return time.monotonic_ns() // 1_000

@@ -11,10 +11,10 @@ memory. This happens only after a grace period in which the messages that comple
 be delivered.
 """
 
-import time
 from collections.abc import Callable
 from typing import NamedTuple
 
+from dkv._host.clock import monotonic_us
 from dkv._host.resolver import Resolver
 from dkv._limits import MS, NEVER_US, SECOND
 from dkv_actors.core.counters import Counters
@@ -27,10 +27,6 @@ _POLL_US = 10 * MS  # How often to poll a DNS lookup in progress.
 _PROBE_POLL_US = 1 * MS  # How often to poll a probe in progress, which a failover may wait for.
 _CHECK_US = 100 * MS  # How often to check whether the links are up.
 _REMOVAL_GRACE_US = 1 * SECOND  # The grace period before a removed member's link is distrusted.
-
-
-def _now_us() -> int:
-    return time.monotonic_ns() // 1_000
 
 
 class _PendingProbe(NamedTuple):
@@ -67,7 +63,7 @@ class PeerLinks:
         incoming_peers: dict[str, str],
         resolver: Resolver,
         log: Callable[[LogLine], None],
-        clock: Callable[[], int] = _now_us,
+        clock: Callable[[], int] = monotonic_us,
     ) -> None:
         self.counters = counters
         self.due_us = NEVER_US

@@ -24,6 +24,7 @@ from typing import Any
 
 from zmq.backend import zmq_poll
 
+from dkv._host.clock import monotonic_us
 from dkv._host.polling import WakePipe
 from dkv._limits import MIB, MS, NEVER_US, SECOND
 from dkv._protocol.status import NodeStatus
@@ -202,7 +203,7 @@ class EventLoop:
 
     def _run_due_actors(self) -> int:
         """Give each actor up to two turns, and return the monotonic time afterwards."""
-        now_us = time.monotonic_ns() // 1_000
+        now_us = monotonic_us()
         if now_us >= self._watchdog_due_us:
             self._check_watchdog(now_us)
         unsent = self._clients.unsent
@@ -233,7 +234,7 @@ class EventLoop:
                 self._gateway.deadline_us = 0
             if slot.turn_duration_us > _LONG_TURN_US:
                 self._consensus.from_port += self._peers.drain(_PEER_READ_LIMIT)
-            now_us = time.monotonic_ns() // 1_000
+            now_us = monotonic_us()
         return now_us
 
     def _compute_timeout_ms(self, now_us: int) -> int:
@@ -271,7 +272,7 @@ class EventLoop:
             self._report(ActorFailed(actor.name.value, batch, error))
             return []
         slot.deadline_us = actor.deadline
-        duration_us = time.monotonic_ns() // 1_000 - slot.turn_start.us
+        duration_us = monotonic_us() - slot.turn_start.us
         slot.turn_duration_us = duration_us
         counters = actor.counters
         counters.turns += 1

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from dkv._errors import DkvError, EvictedError, ExitCode, FatalError
+from dkv._host.clock import monotonic_us
 from dkv._host.heap import configure_heap
 from dkv._host.tcp_port import check_available
 from dkv._limits import MAX_LIST_BYTES
@@ -118,7 +119,7 @@ class Node:
         self._busy_since_us = 0  # When the main thread last woke up, or 0 while it is waiting.
         self._next_disk_check_s = 0.0
         self._logged_stall = ""  # The last logged description of a hung component.
-        self._start_us = time.monotonic_ns() // 1_000
+        self._start_us = monotonic_us()
 
     def run(self, join_client: JoinClient | None) -> None:
         """Start the node and run it until a signal stops it.
@@ -220,7 +221,7 @@ class Node:
 
     def _log_join_pending(self, reason: str) -> None:
         """Log why the node has not joined yet, backing off while the reason stays the same."""
-        now_us = time.monotonic_ns() // 1_000
+        now_us = monotonic_us()
         message = f"waiting to join the cluster: {reason}"
         if message != self._startup_check.reason:
             self._startup_check.reason = message
@@ -292,7 +293,7 @@ class Node:
             pid=os.getpid(),
             secure=self._credentials.is_secure,
             disk_free_bytes=self._directory.free_bytes,
-            uptime_us=time.monotonic_ns() // 1_000 - self._start_us,
+            uptime_us=monotonic_us() - self._start_us,
             cpu=CpuTime(
                 process_us=time.process_time_ns() // 1_000,
                 event_loop_us=time.thread_time_ns() // 1_000,
@@ -388,7 +389,7 @@ class Node:
                 "has admin access"
             )
             log_event("warning", "insecure", message)
-        self._busy_since_us = time.monotonic_ns() // 1_000
+        self._busy_since_us = monotonic_us()
         self._member_addresses.save()
         self._log_certificate_warnings()
         self._gc.apply()
@@ -405,7 +406,7 @@ class Node:
         next_file_check_s = 0.0
         next_client_check_s = 0.0
         while True:
-            self._busy_since_us = time.monotonic_ns() // 1_000
+            self._busy_since_us = monotonic_us()
             # Detect deleted or replaced data files. The log actor only does so when it writes.
             self._directory.guard.check()
             if time.monotonic() >= next_file_check_s:
@@ -428,7 +429,7 @@ class Node:
                 event = self._events.get(timeout=_CHECK_FILES_S)
             except Empty:
                 continue
-            self._busy_since_us = time.monotonic_ns() // 1_000
+            self._busy_since_us = monotonic_us()
             if event == signal.SIGHUP:
                 self._reload("error", is_requested=True)
             elif isinstance(event, int):

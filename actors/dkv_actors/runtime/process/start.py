@@ -19,6 +19,7 @@ from collections.abc import Callable
 from random import SystemRandom
 
 from dkv._errors import DkvError, EvictedError, ExitCode, FatalError, Misconfigured
+from dkv._host.clock import monotonic_us
 from dkv._ids import ClusterSeed
 from dkv._security.certificate import read_serial
 from dkv_actors.core.backoff_timer import BackoffTimer
@@ -212,7 +213,7 @@ def watch_bootstrap(
     If so, `on_evicted` is called. Otherwise `report` receives what the gateway should tell clients.
     This function blocks, so it needs its own thread.
     """
-    log_backoff = BackoffTimer(time.monotonic_ns() // 1_000)
+    log_backoff = BackoffTimer(monotonic_us())
     time.sleep(_DISCOVERY_INTERVAL_S)
     while not actors.node_info().is_member:
         try:
@@ -228,7 +229,7 @@ def watch_bootstrap(
             report(BootstrapBlocked(reason))
         except (JoinPendingError, DkvError) as error:
             # Otherwise the log would only say that this node waits for the peer that refuses it.
-            if log_backoff.is_due(time.monotonic_ns() // 1_000):
+            if log_backoff.is_due(monotonic_us()):
                 message = f"cannot check whether the cluster already exists, retrying: {error}"
                 log_event("warning", "bootstrapping", message)
         time.sleep(_DISCOVERY_INTERVAL_S)

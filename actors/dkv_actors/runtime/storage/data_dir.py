@@ -18,7 +18,6 @@ The directory may contain:
 import errno
 import os
 import shlex
-import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -26,6 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, Misconfigured
+from dkv._host.clock import monotonic_us
 from dkv._host.file_lock import lock_file
 from dkv._host.files import exists, list_matching, sync_directory
 from dkv._host.git import GITIGNORE, exclude_matching, ignore_directory
@@ -371,7 +371,7 @@ class DataDirectory:
         self._deletions.append(self._deleter.submit(self._close_and_unlink, store))
 
     def _close_and_unlink(self, store: SqliteStateStore) -> None:
-        self._deleting_since_us = time.monotonic_ns() // 1_000
+        self._deleting_since_us = monotonic_us()
         try:
             store.close(orderly=False)
             for path in (store.path.with_name(f"{store.path.name}-wal"), store.path):

@@ -17,6 +17,7 @@ from pathlib import Path
 from msgspec.structs import astuple
 
 from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
+from dkv._host.clock import monotonic_us
 from dkv._packing import unpack
 from dkv_actors.core.counters import Histogram
 from dkv_actors.core.log_store import (
@@ -241,7 +242,7 @@ class SqliteLogStore:
         return True
 
     def _begin_step(self) -> None:
-        self.step_started_us = time.monotonic_ns() // 1_000
+        self.step_started_us = monotonic_us()
 
     @property
     def pending_bytes(self) -> int:

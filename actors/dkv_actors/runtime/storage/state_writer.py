@@ -22,6 +22,7 @@ from zlib import crc32
 from msgspec import Struct, field
 from msgspec.msgpack import encode
 
+from dkv._host.clock import monotonic_us
 from dkv_actors.core.counters import Histogram
 from dkv_actors.core.kv.records import record_checksum
 from dkv_actors.core.kv.store import RecordId
@@ -166,7 +167,7 @@ class StateWriter:
 
     def _begin_step(self) -> None:
         """Report progress, so that the watchdog does not mistake a large commit for a hung disk."""
-        self.busy_since_us = time.monotonic_ns() // 1_000
+        self.busy_since_us = monotonic_us()
 
     def _write(self, transaction: Transaction) -> None:
         db = self._db

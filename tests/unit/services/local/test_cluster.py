@@ -109,7 +109,7 @@ def test_slow_start_is_reported_without_counting_the_restore(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = Mock(return_value=0)
-    monkeypatch.setattr("dkv_services.local.cluster._now_us", clock)
+    monkeypatch.setattr("dkv_services.local.cluster.monotonic_us", clock)
     monkeypatch.setattr("dkv_services.local.cluster._check_ports", Mock())
     warnings: list[str] = []
     cluster = LocalCluster(
