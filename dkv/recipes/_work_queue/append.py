@@ -7,7 +7,9 @@ from dkv.client import Do
 from dkv.recipes._work_queue.keys import JobKeys
 
 
-def build_append(job: JobKeys, value: bytes, also: Sequence[Do] = ()) -> Do:
+def build_append(
+    job: JobKeys, value: bytes, also: Sequence[Do] = (), otherwise: Sequence[Do] = ()
+) -> Do:
     """Return an operation that adds a job behind all others, and ahead of later puts.
 
     Args:
@@ -16,6 +18,7 @@ def build_append(job: JobKeys, value: bytes, also: Sequence[Do] = ()) -> Do:
             feature level 7, unless it is a dead letter.
         value: The job's value.
         also: Operations to execute only if the job is added.
+        otherwise: Operations to execute only if it is not.
 
     Returns:
         An operation whose result is False if another job holds the name, and otherwise True.
@@ -28,4 +31,4 @@ def build_append(job: JobKeys, value: bytes, also: Sequence[Do] = ()) -> Do:
         return lowlevel.map_result(Do.txn(then=[put, *also]), bool)
     holders = name[: name.rindex(b"/") + 1]
     is_free = lowlevel.if_present(holders, is_prefix=True) == 0
-    return lowlevel.map_result(Do.txn([is_free], [Do.put(name, b""), put, *also]), bool)
+    return lowlevel.map_result(Do.txn([is_free], [Do.put(name, b""), put, *also], otherwise), bool)

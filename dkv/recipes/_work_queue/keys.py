@@ -12,6 +12,9 @@ A job's value is in one of three *lanes*. Workers before dkv 2.0 know only the f
     NAME/.reasons/ID          in a dead-letter queue, why the job has failed
     NAME/.dead-letters/HASH   the name of a dead-letter queue other than the default
     NAME/.imports/SOURCE      how far `dkvctl import` has got with a source's jobs
+    NAME/.refused/ID          a job that it has left out, because its unique name was taken
+    NAME/.stuck               the position in `.delayed/` of the latest job that could not move to
+                              its dead-letter queue; it means nothing once that job has left it
     NAME/.pause               an operator's pause
     NAME/.idle/LEASE          the lock on which idle workers wait
 
@@ -97,6 +100,8 @@ class QueueKeys:
         self.names = prefix + b".names/"
         self.reasons = prefix + b".reasons/"
         self.dead_letter_names = prefix + b".dead-letters/"
+        self.refused = prefix + b".refused/"
+        self.stuck = prefix + b".stuck"
         self.pause = prefix + b".pause"
         self.idle_lock = prefix + b".idle"
         # Workers before dkv 2.0 wait on the second.

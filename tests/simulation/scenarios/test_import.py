@@ -20,7 +20,7 @@ from dkv._limits import (
 )
 from dkv._release import CURRENT_RELEASE, Release
 from dkv.client import AsyncClient, Do
-from dkv.recipes._work_queue.keys import QueueKeys
+from dkv.recipes._work_queue.keys import QueueKeys, hash_name
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_services.admin.import_export.importer import Importer
 from dkv_services.admin.import_export.source_items import KeyValue, SkippedItem
@@ -299,6 +299,27 @@ def test_two_imports_at_once_add_each_job_once(app: ClientProcess, other_count: 
     importers = app.run(import_twice())
     assert [each.jobs.added + each.jobs.known for each in importers] == [300, other_count]
     assert app.run(finish_all(app.kv)) == list(range(other_count))
+
+
+def test_two_imports_at_once_add_each_refused_job_once(app: ClientProcess) -> None:
+    def make_unique_jobs(first: int) -> list[KeyValue]:
+        key = QUEUE.queued + b"%016x-001-u%b"
+        return [KeyValue(key % (first + n, hash_name(str(n))), b"") for n in range(300)]
+
+    async def import_twice() -> list[tuple[int, int, int]]:
+        imports = (run_import(app.kv, make_unique_jobs(1_000)) for _ in range(2))
+        importers = await asyncio.gather(*imports)
+        return [(each.jobs.added, each.jobs.known, each.skipped_count) for each in importers]
+
+    app.run(run_import(app.kv, make_unique_jobs(0)))
+    for _ in range(2):
+        assert app.run(import_twice()) == [(0, 0, 300)] * 2
+    for prefix in (QUEUE.queued, QUEUE.names):
+        app.run(app.kv.delete_prefix(prefix))
+    counts = app.run(import_twice())
+    assert [(added + known, skipped) for added, known, skipped in counts] == [(300, 0)] * 2
+    assert sum(added for added, _known, _skipped in counts) == 300
+    assert app.run(app.kv.count(QUEUE.queued)) == 300
 
 
 def test_source_that_breaks_off_adds_no_jobs(app: ClientProcess) -> None:

@@ -1,11 +1,13 @@
 """Append the jobs of a source to a queue, in order, and each at most once.
 
 Each transaction appends some jobs and advances the source's progress key, on the condition that no
-other import has written to the queue meanwhile. If one has, the rest is planned again.
+other import has written to the queue meanwhile. If one has, the rest is planned again. The same
+transaction records each job whose unique name is taken, so that a later import tries it again.
 """
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -25,7 +27,7 @@ from dkv_services.admin.import_export.source_items import SkippedItem
 from dkv_services.formatting.text import escape, format_count
 
 _MAX_BATCH_JOBS = MAX_TXN_LIST_LENGTH - 1  # One operation writes the progress key.
-_MAX_KEYS_PER_JOB = 5  # This includes those in conditions.
+_MAX_KEYS_PER_JOB = 6  # This includes those in conditions.
 _NAME_TAKEN_REASON = "a job with the same unique name is waiting, delayed or running"
 
 
@@ -87,6 +89,8 @@ class QueueImporter:
         self._is_plain_only = False
         self._present_ids: set[bytes] = set()
         self._taken_names: set[bytes] = set()
+        self._refused_ids: set[bytes] = set()  # The queue's refusals, as of `_revision`.
+        self._reported_ids: set[bytes] = set()  # The jobs that this import has refused.
 
     async def run(self) -> None:
         """Append the jobs, and report those that cannot be imported.
@@ -142,11 +146,15 @@ class QueueImporter:
     async def _try_import(self) -> bool:
         """Import the remaining jobs. Return False if another import has written in between."""
         history = await self._read_history()
-        passed = sum(tally.count for tally in history.progress.tallies)
+        passed = history.settled_count
         self._record_passed(passed - self._passed, known=passed - self._passed)
         if self._counted >= len(self._source):
             return True
         await self._read_queue()
+        if not self._options.dry_run:
+            # A job that has arrived in another way must not be added once it has finished.
+            for job_id in sorted(self._refused_ids & self._present_ids):
+                await self._kv.delete(self._queue.refused + job_id)
         self._refuse_doubt(history)
         for batch in self._build_batches(history):
             if not await self._commit(batch, history):
@@ -157,8 +165,12 @@ class QueueImporter:
         prefix = progress_prefix(self._queue)
         page = await self._kv.page(prefix, count_only=True, consistency="linearizable")
         self._revision = page.store_revision
-        items = self._kv.list(prefix, revision=self._revision, consistency="linearizable")
-        return ImportHistory(self._queue, self._source, [item async for item in items])
+        read = partial(self._kv.list, revision=self._revision, consistency="linearizable")
+        items = [item async for item in read(prefix)]
+        refused = self._queue.refused
+        self._refused_ids = {item.key.removeprefix(refused) async for item in read(refused)}
+        pending_ids = self._refused_ids - self._reported_ids
+        return ImportHistory(self._queue, self._source, items, pending_ids)
 
     async def _read_queue(self) -> None:
         """Find the source's jobs that the queue has now, as when it is the source itself."""
@@ -207,7 +219,7 @@ class QueueImporter:
                     batch = _JobBatch()
                 batch.jobs.append(job)
                 batch.size += size
-            history.progress.add(keys)
+            history.advance(keys)
         if batch:
             yield batch
 
@@ -232,6 +244,7 @@ class QueueImporter:
             if was_added:
                 self._options.counts.added += 1
             else:
+                self._reported_ids.add(job.keys.id)
                 name = f"job {job.keys.id.decode()} of {self._name}"
                 self._options.on_skip(SkippedItem(name, _NAME_TAKEN_REASON, _NAME_TAKEN_REASON), 1)
         self._options.counts.doubtful += batch.doubtful_count
@@ -251,7 +264,10 @@ class QueueImporter:
             moved = keys.delayed_until(due_ms, failures) if due_ms else keys.at_back(0, failures)
             keys = JobKeys(self._queue, keys.lane, moved.position)
         also = [Do.put(keys.reason, job.reason)] if keys.reason and job.reason else []
-        return build_append(keys, job.value, also)
+        refusal = self._queue.refused + keys.id
+        if keys.id in self._refused_ids:
+            also.append(Do.delete(refusal))
+        return build_append(keys, job.value, also, otherwise=[Do.put(refusal, b"")])
 
     def _would_add(self, job: JobKeys) -> bool:
         if job.name is None or self._is_plain(job):

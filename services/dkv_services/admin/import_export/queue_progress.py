@@ -1,6 +1,7 @@
 """The progress keys of a queue, which tell whether a job has been imported before.
 
     NAME/.imports/SOURCE    a `Tally` for each lane, as JSON
+    NAME/.refused/ID        empty; the job was left out, because its unique name was taken
 
 A *source* is the list of jobs that one input has for the queue, and SOURCE is the hash of their
 ids. So it does not matter whether they come from a file or a pipe, or from which export. Each lane
@@ -10,9 +11,12 @@ A finished job leaves no trace, and a key cannot list any number of ids. A tally
 the jobs that an import has *passed*, whether or not it added them, in three ways. Its digest
 recognises a source that starts with the same jobs. Its fingerprints recognise the first few in any
 source. Its range contains the ids of the others, so a job outside it is certainly new.
+
+A refusal overrides all tallies: the job is new to every source that has it, until one adds it.
+Refusals have their own prefix, because a condition on the progress keys can cover only 4,096 keys.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Set
 from enum import Enum
 from hashlib import blake2b
 from typing import Annotated
@@ -95,17 +99,22 @@ class ImportHistory:
         queue: The queue.
         jobs: The source's jobs, in order. They are iterated several times.
         items: All progress keys of the queue.
+        refused_ids: The jobs that were refused, and are to be tried again.
 
     Attributes:
         key: The source's own progress key.
-        progress: Its value, for the caller to advance.
+        progress: Its value. See `advance`.
+        settled_count: How many jobs it had at first, without those that are to be tried again.
 
     Raises:
         Invalid: A progress key is damaged.
     """
 
-    def __init__(self, queue: QueueKeys, jobs: Iterable[JobKeys], items: list[Item]) -> None:
+    def __init__(
+        self, queue: QueueKeys, jobs: Iterable[JobKeys], items: list[Item], refused_ids: Set[bytes]
+    ) -> None:
         self._jobs = jobs
+        self._refused_ids = refused_ids
         records = {item.key: _parse_progress(item) for item in items}
         tallies = [pair for record in records.values() for pair in enumerate(record.tallies)]
         unmatched = {(lane, tally.count, tally.digest) for lane, tally in tallies}
@@ -126,6 +135,13 @@ class ImportHistory:
         }
         self.key = progress_prefix(queue) + hash_name(b"/".join(digests))
         self.progress = records.get(self.key, QueueProgress())
+        self._reopened_ids = {
+            job.id
+            for lane, number, job in (self._number_jobs() if refused_ids else ())
+            if job.id in refused_ids and number <= self.progress.tallies[lane].count
+        }
+        passed_count = sum(tally.count for tally in self.progress.tallies)
+        self.settled_count = passed_count - len(self._reopened_ids)
 
     @property
     def has_doubt(self) -> bool:
@@ -133,16 +149,23 @@ class ImportHistory:
         return bool(self._ranges)
 
     def judge_remaining(self) -> Iterator[tuple[JobKeys, Verdict]]:
-        """Yield the jobs that `progress` does not include yet."""
+        """Yield the jobs that `progress` does not include yet, or that are to be tried again."""
         for lane, number, job in self._number_jobs():
-            if number <= self.progress.tallies[lane].count:
+            if job.id in self._refused_ids:
+                yield job, Verdict.NEW
+            elif number <= self.progress.tallies[lane].count:
                 continue
-            if number <= self._matched_counts[lane] or _hash(job.id) in self._fingerprints:
+            elif number <= self._matched_counts[lane] or _hash(job.id) in self._fingerprints:
                 yield job, Verdict.IMPORTED
             else:
                 order = strip_due(job.id).decode()
                 is_in_range = any(low <= order <= high for low, high in self._ranges)
                 yield job, Verdict.DOUBTFUL if is_in_range else Verdict.NEW
+
+    def advance(self, job: JobKeys) -> None:
+        """Let `progress` include the job that `judge_remaining` has last yielded."""
+        if job.id not in self._reopened_ids:
+            self.progress.add(job)
 
     def _number_jobs(self) -> Iterator[tuple[int, int, JobKeys]]:
         """Yield each job with its lane, and its number there, from 1."""

@@ -30,6 +30,7 @@ _DROPPED_KEY = re.compile(
     rb"claims/%b|names/[a-z2-7]{16}/[0-9a-f-]{20,32}|(?:idle|workers)/[0-9a-f]{12,16}" % _POSITION
 )
 _PROGRESS_KEY = re.compile(rb"imports/[a-z2-7]{16}")
+_REFUSAL_KEY = re.compile(rb"refused/%b" % _ID)
 
 
 class SourceJob(NamedTuple):
@@ -214,4 +215,6 @@ def _is_dropped(tail: bytes, value: bytes) -> bool:
     if _PROGRESS_KEY.fullmatch(tail):
         # The source's progress would make its own waiting jobs count as imported.
         return value.startswith(b'{"jobs":{')
-    return bool(_DROPPED_KEY.fullmatch(tail))
+    if tail == b"stuck":
+        return bool(re.fullmatch(_POSITION, value))
+    return bool(_DROPPED_KEY.fullmatch(tail) or _REFUSAL_KEY.fullmatch(tail))

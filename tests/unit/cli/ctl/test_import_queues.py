@@ -120,7 +120,7 @@ def test_keys_of_version_1_4_in_any_order(new: Ctl) -> None:
 def test_keys_that_only_look_like_jobs_are_imported_as_they_are(new: Ctl) -> None:
     job = ".jobs/0000000000000007-000-0123456789ab"
     names = ["ci/.jobs/build.yml", "ci/.claims/x", "ci/.names/a/b", "ci/.imports/x", "ci/.pause"]
-    names += ["app/.workers/1", "app/.idle/30"]
+    names += ["app/.workers/1", "app/.idle/30", "app/.refused/1", "app/.stuck"]
     names += [f"app/.{folder}/customerinvoices" for folder in ("imports", "dead-letters")]
     keys = dict.fromkeys([*names, job, f"/{job}", f"a/.git/{job}", f"a/{job}/notes"], "v")
     load(new, as_lines(keys))
@@ -155,6 +155,70 @@ def test_job_whose_name_is_taken_is_reported(old: Ctl, new: Ctl, option: str) ->
     assert new.kv.count("q/.names/") == 1
     assert (new.keys() == before) == bool(option)
     assert drain_values(new) == ("new" if option else "newa")
+
+
+def import_with_a_taken_name(old: Ctl, new: Ctl, **options: float) -> bytes:
+    put(old, "a")
+    WorkQueue(old.kv, "q").put("U", unique="name", **options)
+    put(old, "b")
+    WorkQueue(new.kv, "q").put("<", unique="name")
+    data = export(old)
+    load(new, data, code=Exit.FAILED)
+    return data
+
+
+@pytest.mark.parametrize("options", [{}, {"delay": 5}])
+def test_repeat_reports_a_refused_job_until_it_can_add_it_once(
+    old: Ctl, new: Ctl, options: dict[str, float]
+) -> None:
+    data = import_with_a_taken_name(old, new, **options)
+    for option in ("", "--dry-run"):
+        result = load(new, data, option, Exit.FAILED)
+        assert "a job with the same unique name" in result.stderr
+        assert "left out 2 jobs" in result.stderr
+    new.cluster.advance(10)
+    assert drain_values(new) == "<ab"
+    assert load(new, data, "--dry-run").stdout.endswith(" 1 job\n")
+    assert load(new, data).stdout == "imported 1 job\n"
+    assert drain_values(new) == "U"
+    assert "left out 3 jobs" in load(new, data).stderr
+    assert new.kv.count("q/") == 1
+
+
+@pytest.mark.usefixtures("few_fingerprints")
+@pytest.mark.parametrize("is_served", [False, True])
+def test_later_export_adds_a_refused_job_once(old: Ctl, new: Ctl, is_served: bool) -> None:
+    data = import_with_a_taken_name(old, new)
+    assert drain_values(new) == "<ab"
+    if is_served:
+        WorkQueue(old.kv, "q").claim().ack()
+    put(old, "c")
+    later = export(old)
+    load(new, later, "--doubtful-jobs skip")
+    assert drain_values(new) == "Uc"
+    load(new, data)
+    load(new, later)
+    assert drain_values(new) == ""
+
+
+def test_refused_job_that_has_arrived_otherwise_is_not_added(old: Ctl, new: Ctl) -> None:
+    data = import_with_a_taken_name(old, new)
+    assert drain_values(new) == "<ab"
+    (item,) = old.kv.list("q/.queued/")
+    new.kv.put(item.key, item.value)
+    load(new, data)
+    assert drain_values(new) == "U"
+    load(new, data)
+    assert drain_values(new) == ""
+
+
+def test_refusal_is_not_exported_and_can_be_deleted(old: Ctl, new: Ctl) -> None:
+    data = import_with_a_taken_name(old, new)
+    load(old, export(new), "--prefix r/ --replace-prefix q/")
+    assert (new.kv.count("q/.refused/"), old.kv.count("r/.refused/")) == (1, 0)
+    new.run("delete --prefix q/.refused/ --yes")
+    load(new, data)
+    assert drain_values(new) == "<ab"
 
 
 @pytest.mark.parametrize("dead_letter_queue", [None, "failed"])
