@@ -99,6 +99,14 @@ _AGENT_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.ctl.main", "backup", "run
     envvar="DKV_VALUE_BYTES_MAX",
     help="Maximum size of a value, from 256KiB to 16MiB.",
 )
+@click.option(
+    "--feature-level-max",
+    type=int,
+    metavar="N",
+    envvar="DKV_FEATURE_LEVEL_MAX",
+    help="Highest feature level that the cluster may enable. To keep a downgrade possible, set "
+    "this to the current level whenever you start a newer version.  [default: no limit]",
+)
 def local(
     directory: Path,
     peer_port: int,
@@ -113,6 +121,7 @@ def local(
     identity_files: tuple[Path, ...],
     quota: int,
     value_bytes_max: int,
+    feature_level_max: int | None,
     **encryption: Any,
 ) -> None:
     """Run a secure three-node cluster on this machine until interrupted.
@@ -136,13 +145,16 @@ def local(
     console = Console(
         info=click.echo, warn=partial(click.echo, err=True), get_passphrase=prompt_passphrase
     )
+    node_command = [*_NODE_COMMAND, f"--quota={quota}", f"--value-bytes-max={value_bytes_max}"]
+    if feature_level_max is not None:
+        node_command.append(f"--feature-level-max={feature_level_max}")
     cluster = LocalCluster(
         directory,
         peer_port=peer_port,
         client_port=client_port,
         etcd_port=etcd_port,
         context_name=context,
-        node_command=(*_NODE_COMMAND, f"--quota={quota}", f"--value-bytes-max={value_bytes_max}"),
+        node_command=node_command,
         console=console,
         agent_command=_agent_command(backup, **encryption) if backup else (),
     )

@@ -123,6 +123,20 @@ def test_value_size_can_be_raised(local: Local) -> None:
         assert len(kv.get("large").value) == 4_000_000
 
 
+def test_feature_level_is_held_until_the_variable_is_removed(local: Local) -> None:
+    def read_levels() -> set[tuple[int, int | None]]:
+        rows = json.loads(local.ctl("status", "-o", "json").stdout)
+        return {(row["feature_level"], row["feature_level_max"]) for row in rows}
+
+    local.environment["DKV_FEATURE_LEVEL_MAX"] = "6"
+    local.start()
+    wait_until(lambda: read_levels() == {(6, 6)}, "every node holds the level")
+    assert local.stop() == 0
+    del local.environment["DKV_FEATURE_LEVEL_MAX"]
+    local.start()
+    wait_until(lambda: all(level > 6 for level, _cap in read_levels()), "the level rises")
+
+
 def _run_until_exit(local: Local) -> tuple[int, str]:
     path = local.directory / "output"
     with path.open("wb") as sink:
