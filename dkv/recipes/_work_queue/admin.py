@@ -183,8 +183,8 @@ class AsyncQueueAdmin:
     ) -> QueueHealth:
         """Check the queue, for monitoring.
 
-        It fails if it has dead letters, an old waiting job, a pause without an end, or a
-        dead-letter queue that this client may not read.
+        It fails if it has dead letters, a job that cannot move to the dead-letter queue, an old
+        waiting job, a pause without an end, or a dead-letter queue that this client may not read.
 
         Args:
             max_age: Seconds for which a job may wait. No job is old during a pause, nor for this

@@ -16,11 +16,11 @@ class QueueProblem(NamedTuple):
     """Why a queue fails its check.
 
     Attributes:
-        code: "dead", "old", "paused", "missing" or "unreadable".
+        code: "dead", "stuck", "old", "paused", "missing" or "unreadable".
         message: The same for people. It may quote a user's name as it is.
     """
 
-    code: Literal["dead", "old", "paused", "missing", "unreadable"]
+    code: Literal["dead", "stuck", "old", "paused", "missing", "unreadable"]
     message: str
 
 
@@ -48,6 +48,12 @@ def find_problems(
     if status.dead:
         letters = "1 dead letter" if status.dead == 1 else f"{status.dead:,} dead letters"
         yield QueueProblem("dead", f"it has {letters}; see `dkvctl queue list --dead`")
+    if status.stuck_job:
+        yield QueueProblem(
+            "stuck",
+            f"job {status.stuck_job} cannot move to its dead-letter queue; see whether the workers "
+            "may write to that, or read their log",
+        )
     for name in status.unreadable:
         yield QueueProblem(
             "unreadable", f"its dead-letter queue {name!r} may not be read; grant read access to it"

@@ -292,16 +292,25 @@ class Claim:
         except Rejected as error:
             logger.error("cannot move %s, and will try again later: %s", move, error)
             delay = max(self.policy.delay_after(failures), _MIN_DELAY_AFTER_REJECTION_S)
+            await self._move_as_stuck(failures, delay)
+
+    async def _move_as_stuck(self, failures: int, delay: float) -> None:
+        """Delay a job that belongs in the dead-letter queue, and let `check` see that."""
+        target = self.keys.delayed_until(self._clock.due_ms(delay), failures)
+        try:
+            await self._move(target, Do.put(self.keys.queue.stuck, target.position))
+        except Rejected:
+            # At the storage quota, the move may fit without the record.
             await self._move_to_back(failures, delay)
 
-    async def _move(self, target: JobKeys) -> bool:
+    async def _move(self, target: JobKeys, *also: Do) -> bool:
         """Return whether the job was moved. This ends the claim, unless it raises `Rejected`."""
         keys = self.keys
         deletes = [Do.delete(key) for key in (keys.claim, keys.job, keys.attempts)]
         leaving = [Do.delete(key) for key in (keys.name, keys.reason) if key]
         put = [Do.put(target.job, self.value), *(() if target.queue is keys.queue else leaving)]
         # A job that an operator has deleted must not come back.
-        move = Do.txn([If.exists(keys.job)], put, leaving)
+        move = Do.txn([If.exists(keys.job)], [*put, *also], leaving)
         try:
             outcome = await self._kv.txn([self.held], [move, *deletes])
         except (Exception, asyncio.CancelledError) as error:

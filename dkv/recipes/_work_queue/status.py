@@ -4,8 +4,10 @@ from datetime import datetime
 
 from msgspec import Struct
 
+from dkv._limits import MAX_KEY_BYTES
 from dkv._pause import Pause, parse_pause
 from dkv.client import AsyncClient, Denied, Item
+from dkv.recipes._base import to_text
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, parse_due
 from dkv.recipes._work_queue.view import PAGE_KEYS, KeySpan, QueueView, to_time
 
@@ -28,6 +30,8 @@ class QueueStatus(Struct, frozen=True):
             jobs. If not, it cannot be told from a misspelled name.
         dead_letter_queues: The names of the queues in which its dead letters were counted.
         unreadable: The names of further dead-letter queues, which this client may not read.
+        stuck_job: The id of the latest job that a worker could not move to the dead-letter queue,
+            for as long as it waits for the next try. Otherwise it is None.
     """
 
     name: str
@@ -41,6 +45,7 @@ class QueueStatus(Struct, frozen=True):
     exists: bool
     dead_letter_queues: tuple[str, ...]
     unreadable: tuple[str, ...]
+    stuck_job: str | None
 
 
 async def read_status(kv: AsyncClient, keys: QueueKeys, dead_letters: QueueKeys) -> QueueStatus:
@@ -93,6 +98,7 @@ async def read_status(kv: AsyncClient, keys: QueueKeys, dead_letters: QueueKeys)
             queue.name for queue in view.dead_letter_queues if queue.name not in unreadable
         ),
         unreadable=tuple(unreadable),
+        stuck_job=await _find_stuck_job(view),
     )
 
 
@@ -109,6 +115,16 @@ async def _count_letters(view: QueueView, queue: QueueKeys) -> int:
             letter = JobKeys(queue, lane, item.key[len(lane) :])
             count += view.keys.owns(letter) is not False
     return count
+
+
+async def _find_stuck_job(view: QueueView) -> str | None:
+    """Return the id of the job that is recorded as stuck, unless it has moved on or is gone."""
+    if not view.stuck_position:
+        return None
+    job = JobKeys(view.keys, view.keys.delayed, view.stuck_position)
+    if len(job.job) < MAX_KEY_BYTES and await view.read_keys([job.job], keys_only=True):
+        return to_text(job.id)
+    return None
 
 
 def _split_pause(view: QueueView) -> tuple[Pause | None, datetime | None]:

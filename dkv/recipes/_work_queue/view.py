@@ -81,6 +81,7 @@ class QueueView:
         later: The other delayed jobs.
         revision: The revision of all reads.
         pause: The key of the latest pause, which may have ended.
+        stuck_position: The value of `QueueKeys.stuck`, if it exists.
         dead_letter_queues: Every queue that may hold its dead letters, the default first.
         running: The claims of running jobs, by position.
         retrying: The claims under which retries from before dkv 2.0 wait, by position.
@@ -95,6 +96,7 @@ class QueueView:
         self.later = KeySpan(boundary, KeySpan.under(keys.delayed).end)
         self.revision = 0
         self.pause: Item | None = None
+        self.stuck_position: bytes | None = None
         self.dead_letter_queues: list[QueueKeys] = []
         self.running: dict[bytes, Item] = {}
         self.retrying: dict[bytes, Item] = {}
@@ -103,17 +105,19 @@ class QueueView:
 
     @classmethod
     async def open(cls, kv: AsyncClient, keys: QueueKeys, dead_letters: QueueKeys) -> Self:
-        """Read the pause, the claims, and the names of the dead-letter queues."""
+        """Read the pause, the stuck job, the claims, and the names of the dead-letter queues."""
         view = cls(kv, keys)
         claims = KeySpan.under(keys.claims)
         reads = [
             Do.get(keys.pause),
+            Do.get(keys.stuck),
             Do.list(keys.dead_letter_names),
             claims.read(full=True, limit=PAGE_KEYS),
         ]
         outcome = await kv.txn(then=reads, consistency="linearizable")
         view.revision = outcome.store_revision
-        view.pause, names, first_claims = outcome.results
+        view.pause, stuck, names, first_claims = outcome.results
+        view.stuck_position = stuck.value if stuck else None
         view.dead_letter_queues = parse_dead_letter_queues(keys, dead_letters, names.items)
         async for claim in view.scan(claims, first_claims, full=True, limit=PAGE_KEYS):
             position = claim.key.removeprefix(keys.claims)

@@ -315,7 +315,7 @@ def check(
     Exits with code 8, and says why, if a queue has dead letters, a job that has waited for longer
     than --max-age, or a pause without an end. No job is old during a pause, nor for --max-age after
     it. A queue that has neither jobs nor workers fails too, as its name may be misspelled, and so
-    does one whose dead letters you may not read.
+    does one whose dead letters you may not read, or whose workers cannot write them.
 
     \b
     Example:

@@ -160,6 +160,35 @@ def test_check_names_each_problem(ctl):
     assert "q: it has 1 dead letter" in result.stderr
 
 
+@pytest.mark.parametrize("cure", ["grant", "cancel"])
+def test_check_fails_while_a_job_cannot_become_a_dead_letter(ctl, cure):
+    options = {"max_attempts": 1, "dead_letter_queue": "failed"}
+    queue = WorkQueue(ctl.cluster.client(name="worker", write=["q/"]), "q", **options)
+    job_id = queue.put("bad")
+    queue.claim(timeout=0).retry()
+    for _ in range(2):
+        result = ctl.run("queue check q -o json", Exit.UNHEALTHY)
+        assert [each["code"] for each in json.loads(result.stdout)[0]["problems"]] == ["stuck"]
+        assert f"job {job_id} cannot move to its dead-letter queue" in result.stderr
+        ctl.cluster.advance(6)
+        assert not queue.claim(timeout=0)
+    queue.put("good", delay=3_600)
+    if cure == "grant":
+        ctl.cluster.advance(6)
+        assert not WorkQueue(ctl.kv, "q", **options).claim(timeout=0)
+        assert ctl.lines("queue cancel q --dead --all --yes") == ["deleted 1 dead letter"]
+    else:
+        ctl.run(f"queue cancel q {job_id}")
+    ctl.run("queue check q")
+
+
+@pytest.mark.parametrize("value", ["", "x" * 5_000])
+def test_check_ignores_a_damaged_record_of_a_stuck_job(ctl, value):
+    ctl.run("queue put q x --delay 1h")
+    ctl.kv.put("q/.stuck", value)
+    ctl.run("queue check q")
+
+
 def test_looking_needs_only_read_access_to_the_queue(ctl):
     bury(ctl)
     kv = ctl.cluster.client(name="monitor", read=["q/"])
