@@ -10,6 +10,7 @@ from dkv.client import Code, Do, Invalid, Rejected, Uncertain
 from dkv.recipes import AsyncWorkQueue, JobReport, QueueNotFound
 from dkv.recipes._work_queue import listing
 from dkv.recipes._work_queue.keys import WAITING_CLAIM
+from dkv_actors.core.kv import quota
 from tests.simulation.recipes.queue_scene import QueueScene, count_requests, create_scene, fail
 from tests.simulation.recipes.work_queue import LONGEST_NAME
 
@@ -326,6 +327,25 @@ def test_large_letters_and_long_names_fit_their_requests(name, count, size):
         assert scene.run(scene.queue.retry("0", "1")).count == 2
         assert scene.run(scene.queue.retry(all=True)).count == count - 2
         assert scene.run(scene.queue.cancel_many(*map(str, range(count)))).count == count
+
+
+@pytest.mark.parametrize(("extra_bytes", "fits"), [(23, True), (25, False)])
+def test_longest_dead_letter_name_that_fits_at_the_quota(monkeypatch, extra_bytes, fits):
+    """A job brings 55 bytes of margin. Its letter takes 31, a digit, and the extra bytes."""
+    # With less fixed room, a small backlog behaves like a large one. This holds one claim.
+    monkeypatch.setattr(quota, "MIN_QUOTA_MARGIN_BYTES", 0)
+    monkeypatch.setattr(quota, "QUOTA_LOCK_RESERVE_BYTES", 700)
+    name = "d" * (len("q") + extra_bytes)
+    with create_scene(1, max_attempts=1, dead_letter_queue=name) as scene:
+        scene.add_jobs(300)
+        scene.reach_quota()
+        scene.start_worker(scene.start_process("worker"), 16, fail)
+        scene.world.run(30 * SECOND)
+        assert (scene.run(scene.queue.count()) == 0) == fits
+        first, *_others = scene.run(scene.queue.list("dead"))
+        assert scene.run(scene.queue.cancel(first.id, dead=True))
+        scene.world.run(30 * SECOND)
+        assert scene.run(scene.queue.count()) == 0
 
 
 def test_retry_and_resume_work_at_the_quota(scene):
