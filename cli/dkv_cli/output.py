@@ -14,9 +14,9 @@ from typing import Any
 import click
 
 from dkv._host.output_files import is_stdout
+from dkv._host.text import escape
 from dkv._redaction import redact
 from dkv_services.formatting.json_values import JsonObject, dump_json
-from dkv_services.formatting.text import escape
 
 FORMATS = ("table", "json", "jsonl", "raw")
 _MIN_LAST_COLUMN_WIDTH = 16

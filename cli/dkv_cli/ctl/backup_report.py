@@ -2,6 +2,7 @@
 
 import click
 
+from dkv._host.text import escape
 from dkv_actors.core.kv.version import Version
 from dkv_cli.output import print_rows
 from dkv_services.backup.catalog import RestorableRange, Timeline
@@ -10,7 +11,6 @@ from dkv_services.backup.verification import Verification
 from dkv_services.change_filter import event_kind
 from dkv_services.formatting.json_values import JsonObject
 from dkv_services.formatting.text import (
-    escape,
     format_count,
     format_lease_id,
     format_size,

@@ -6,12 +6,13 @@ from itertools import islice
 
 import click
 
+from dkv._host.text import escape
 from dkv._limits import KIB
 from dkv.client import ChangePlan, Difference
 from dkv_cli.output import write_raw
 from dkv_services.admin.import_export.private_keys import holds_private_key
 from dkv_services.formatting.json_values import JsonObject
-from dkv_services.formatting.text import escape, format_size, format_time_span
+from dkv_services.formatting.text import format_size, format_time_span
 
 _SIGNS = {"create": "+", "update": "~", "delete": "-"}
 _MAX_ALIGNED_KEY_CHARS = 60

@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 import click
 
+from dkv._host.text import escape
 from dkv._limits import MAX_LIST_LIMIT
 from dkv._protocol.txn import RELATIONS, TARGETS
 from dkv.client import Compare, Do, If, RawPrefix
 from dkv_cli.ctl.raw_prefix import refuse_bare_name
 from dkv_cli.parameter_types import INTEGER, LEASE
-from dkv_services.formatting.text import escape
 
 # `present` only differs from `exists` in a nested transaction, which this syntax lacks.
 _TARGETS = [target for target in TARGETS if target != "present"]

@@ -4,10 +4,11 @@ import shlex
 from contextlib import suppress
 
 from dkv._deploy_names import NameFilter
+from dkv._host.text import escape
 from dkv.client import AppliedPlan, ChangePlan, Client, Compacted, Difference, RequestError
 from dkv.client._history.bounds import compacted_error
 from dkv.client._results import to_difference
-from dkv_services.formatting.text import escape, format_lease_id
+from dkv_services.formatting.text import format_lease_id
 from dkv_services.tool_errors import NotFoundError, PreconditionError
 
 

@@ -8,13 +8,14 @@ from typing import Literal, NamedTuple
 from msgspec.structs import replace
 
 from dkv import lowlevel
+from dkv._host.text import escape
 from dkv._pause import Pause, parse_pause
 from dkv._schedule_record import Attempt, Record, RunOutcome, parse_record
 from dkv.client import Client, Do, Item, Outcome
 from dkv.client._locks.contenders import parse_lock_name
 from dkv.recipes._base import name_prefix
 from dkv.recipes._scheduled_task.keys import PAUSES, RUN_LOCK
-from dkv_services.formatting.text import escape, format_time_span
+from dkv_services.formatting.text import format_time_span
 
 DEFAULT_MAX_OVERDUE_S = 300
 

@@ -7,6 +7,7 @@ and tokens. Most failures share one exception class, so they can only be told ap
 import html
 import re
 
+from dkv._host.text import escape
 from dkv._redaction import REDACTED, redact
 from dkv_services.backup.bucket_environment import CA_VARIABLES, secret_values
 from dkv_services.backup.object_store import (
@@ -19,7 +20,6 @@ from dkv_services.backup.object_store import (
     StorageUnreachableError,
     StorageUnsupportedError,
 )
-from dkv_services.formatting.text import escape
 
 _CREDENTIAL_VARIABLES = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from typing import Any, Generic, TypeVar
 
 from dkv import lowlevel
+from dkv._host.text import printable
 from dkv.client import AsyncClient, Compacted, Denied, Invalid, RequestError
 from dkv.recipes._work_queue.keys import QueueKeys
 from dkv.recipes._work_queue.listing import list_jobs
@@ -23,7 +24,6 @@ from dkv_services.dashboard.model import ClusterModel
 from dkv_services.dashboard.payloads import FailureRow, JobTables, QueueRow, ScheduleRow
 from dkv_services.dashboard.readable_ranges import ScanRange, fetch_readable_ranges
 from dkv_services.formatting.json_values import to_json_value
-from dkv_services.formatting.text import escape
 
 MAX_JOB_ROWS = 200
 MAX_FAILURES_SHOWN = 20
@@ -178,7 +178,7 @@ class JobPoller:
         if isinstance(error, Denied) and not self._is_restricted:
             raise error
         entry.due_poll = self._poll_count + _POLLS_AFTER_DENIAL
-        entry.row = {"name": to_json_value(name), "problems": [escape(str(error))]}
+        entry.row = {"name": to_json_value(name), "problems": [printable(str(error))]}
         entry.failures = []
 
     def _now(self) -> datetime:

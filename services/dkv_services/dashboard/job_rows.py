@@ -2,6 +2,7 @@
 
 from datetime import datetime
 
+from dkv._host.text import escape
 from dkv._pause import Pause
 from dkv.recipes import JobInfo, QueueStatus
 from dkv.recipes._work_queue import check
@@ -9,7 +10,6 @@ from dkv_services.admin import scheduled_jobs
 from dkv_services.admin.scheduled_jobs import DEFAULT_MAX_OVERDUE_S, JobStatus
 from dkv_services.dashboard.payloads import FailureRow, PauseSummary, QueueRow, ScheduleRow
 from dkv_services.formatting.json_values import to_json_value, to_unix_ms
-from dkv_services.formatting.text import escape
 
 # Anyone who may write a record chooses its text.
 _MAX_TEXT_CHARACTERS = 400

@@ -1,4 +1,4 @@
-"""Format numbers, times and arbitrary bytes for display."""
+"""Format numbers, times and messages for display."""
 
 import time
 
@@ -49,39 +49,9 @@ def format_count(count: int, singular: str, plural: str = "") -> str:
     return f"{count:,} {noun}"
 
 
-def escape(value: bytes | str, keep: str = "") -> str:
-    r"""Escape untrusted data, such as a key or a value, so that it cannot control a terminal.
-
-    Args:
-        value: The data to display.
-        keep: Characters to leave unescaped.
-
-    Returns:
-        Text in which `\xNN` is a control character or an invalid UTF-8 byte, `\uNNNN` is any other
-        unprintable character, and `\\` is a backslash.
-    """
-    text = value.decode("utf-8", "surrogateescape") if isinstance(value, bytes) else value
-    if text.isprintable() and "\\" not in text:
-        return text
-    return "".join(char if char in keep else _escape_char(char) for char in text)
-
-
 def shorten(value: bytes, max_bytes: int = 100) -> bytes:
     """Truncate a value that is shown inside a message or a table cell."""
     return value if len(value) <= max_bytes else value[:max_bytes] + b"..."
-
-
-def _escape_char(char: str) -> str:
-    code_point = ord(char)
-    if char == "\\":
-        return "\\\\"
-    if char.isprintable():
-        return char
-    if 0xDC80 <= code_point <= 0xDCFF:  # surrogateescape maps invalid bytes to this range.
-        return f"\\x{code_point - 0xDC00:02x}"
-    if code_point < 0x80:
-        return {"\n": "\\n", "\r": "\\r", "\t": "\\t"}.get(char, f"\\x{code_point:02x}")
-    return f"\\u{code_point:04x}" if code_point < 0x10000 else f"\\U{code_point:08x}"
 
 
 def join_sentences(*parts: str) -> str:

@@ -15,10 +15,11 @@ from msgspec.structs import replace
 
 from dkv._host.clock import lease_clock
 from dkv._host.signals import receive_signals
+from dkv._host.text import escape
 from dkv.client import Event
 from dkv_services.formatting.items import watch_event_to_json
 from dkv_services.formatting.json_values import dump_json
-from dkv_services.formatting.text import escape, format_lease_id
+from dkv_services.formatting.text import format_lease_id
 from dkv_services.supervisor.guard_control import GuardedCommand
 from dkv_services.tool_errors import AbortedError
 

@@ -9,8 +9,9 @@ from typing import Any, Literal, NamedTuple
 
 from dkv import lowlevel
 from dkv._host.signals import receive_signals
+from dkv._host.text import escape
 from dkv.client import AsyncClient, AsyncElection, AsyncPermit, LeaseLost, RequestError
-from dkv_services.formatting.text import escape, shorten
+from dkv_services.formatting.text import shorten
 from dkv_services.supervisor.guard_control import GuardedCommand
 from dkv_services.tool_errors import AbortedError, OutcomeUnknownError, PreconditionError
 

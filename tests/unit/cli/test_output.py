@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dkv._host.text import escape
 from dkv_cli.output import Table, print_result, print_rows
 from dkv_services.formatting.json_values import bytes_from_json, dump_json, to_json_value
-from dkv_services.formatting.text import escape
 
 BYTE_STRINGS = st.one_of(st.binary(), st.text().map(str.encode))
 # Latin-1, a wider and an astral character, a lone surrogate, and control characters.

@@ -13,6 +13,7 @@ import click
 
 from dkv._errors import Misconfigured
 from dkv._host.files import input_name, open_input
+from dkv._host.text import escape
 from dkv._host.text_input import read_lines
 from dkv._limits import MAX_VALUE_BYTES
 from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions
@@ -29,7 +30,7 @@ from dkv_services.check.linearizability import check as check_history
 from dkv_services.check.linearizability.operation import InvalidLineError
 from dkv_services.check.linearizability.workload import Workload, WorkloadResult
 from dkv_services.formatting.json_values import JsonObject
-from dkv_services.formatting.text import escape, format_count
+from dkv_services.formatting.text import format_count
 
 _HASH_COLUMNS = ("node", "address", "index", "state_hash", "verdict")
 _SUCCESS_EXPLANATION = (

@@ -4,14 +4,14 @@ from collections.abc import Callable, Sequence
 
 import click
 
-from dkv._host.text import quote_key
+from dkv._host.text import escape, quote_key
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.ctl.raw_prefix import as_name, raw_prefix_option, refuse_bare_name
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import KEY
 from dkv_cli.prompts import confirm
-from dkv_services.formatting.text import escape, format_count
+from dkv_services.formatting.text import format_count
 
 _MAX_SHOWN_KEYS = 3
 

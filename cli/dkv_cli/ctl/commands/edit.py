@@ -21,6 +21,7 @@ from dkv._errors import DkvError, before_write
 from dkv._host.files import exists, list_matching
 from dkv._host.platforms import DEFAULT_EDITOR, IS_WINDOWS, split_command
 from dkv._host.signals import existing_signals
+from dkv._host.text import escape
 from dkv._host.variables import read_variable
 from dkv.client import Client, ConditionFailed, Item
 from dkv_cli.ctl.commands.keys import check_value_size
@@ -28,7 +29,7 @@ from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit, to_command_error
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import KEY
-from dkv_services.formatting.text import escape, join_sentences
+from dkv_services.formatting.text import join_sentences
 from dkv_services.supervisor.programs import check_program, make_start_error
 
 # Well below the file system's limit, because editors append suffixes for their own files.

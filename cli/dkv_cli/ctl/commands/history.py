@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from dkv._errors import before_write
+from dkv._host.text import escape
 from dkv.client import ChangePlan, Client, Difference
 from dkv.client._history.bounds import describe_start
 from dkv_cli.ctl.diff_output import print_differences
@@ -25,7 +26,7 @@ from dkv_services.admin.revert import count_hidden, find_authors, plan_key_rever
 from dkv_services.change_filter import ChangeFilter, event_kind
 from dkv_services.formatting.items import event_to_json, format_event_value
 from dkv_services.formatting.json_values import JsonObject
-from dkv_services.formatting.text import escape, format_count
+from dkv_services.formatting.text import format_count
 
 _MAX_CLOCK_LEAD_S = 60  # How far the cluster's clock may be ahead of this host's.
 

@@ -9,6 +9,7 @@ import click
 
 from dkv._errors import RequestError, before_write
 from dkv._host.files import input_name, open_input
+from dkv._host.text import escape
 from dkv._limits import MIB
 from dkv.client import Client
 from dkv.client._locks.contenders import parse_lock_name
@@ -19,7 +20,7 @@ from dkv_cli.output import print_note, print_result, write_raw
 from dkv_cli.parameter_types import BYTES, FILE, INTEGER, KEY, LEASE, REVISION, TTL
 from dkv_cli.prompts import confirm
 from dkv_services.formatting.items import item_to_json
-from dkv_services.formatting.text import escape, format_count, format_lease_id
+from dkv_services.formatting.text import format_count, format_lease_id
 
 _MAX_VALUE_BYTES = 16 * MIB  # No cluster can be configured with a higher limit.
 _SIZE_CHECK_THRESHOLD = MIB // 2  # Smaller values are sent without fetching the limit.

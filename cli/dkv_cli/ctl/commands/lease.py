@@ -4,6 +4,7 @@ from itertools import starmap
 
 import click
 
+from dkv._host.text import escape
 from dkv.client import LeaseInfo
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
@@ -11,7 +12,7 @@ from dkv_cli.output import print_result, print_rows
 from dkv_cli.parameter_types import LEASE, TTL
 from dkv_services.admin.lock_holders import LockPosition, with_contenders
 from dkv_services.formatting.json_values import JsonObject
-from dkv_services.formatting.text import escape, format_count, format_lease_id, shorten
+from dkv_services.formatting.text import format_count, format_lease_id, shorten
 
 _lease_id_argument = click.argument("lease_id", metavar="ID", type=LEASE)
 

@@ -9,13 +9,14 @@ from typing import Any
 
 import click
 
+from dkv._host.text import escape
 from dkv_cli.ctl.argument_parsing import WrapperCommand
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.ctl.streaming_output import RowStream
 from dkv_cli.log_output import logging_to_stderr
 from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import BYTES, COUNT, DURATION, KEY, TTL
-from dkv_services.formatting.text import escape, format_lease_id
+from dkv_services.formatting.text import format_lease_id
 from dkv_services.supervisor.with_lock import (
     TTL_SAFETY_MARGIN,
     LockKind,

@@ -6,6 +6,7 @@ from typing import Any
 import click
 
 from dkv._errors import before_write
+from dkv._host.text import escape
 from dkv.recipes import QueueNotFound, QueueStatus, WorkQueue
 from dkv.recipes._base import to_bytes, to_text
 from dkv.recipes._work_queue.admin import DEFAULT_LIMIT
@@ -20,7 +21,7 @@ from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import BYTES, COUNT, DURATION, FILE, KEY
 from dkv_cli.prompts import confirm
 from dkv_cli.time_types import ABSOLUTE_TIME
-from dkv_services.formatting.text import escape, format_count
+from dkv_services.formatting.text import format_count
 
 _name_argument = click.argument("name", type=KEY)
 _ids_argument = click.argument("ids", metavar="[ID]...", type=KEY, nargs=-1)

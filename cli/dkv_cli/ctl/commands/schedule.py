@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 import click
 
+from dkv._host.text import escape
 from dkv._schedule_record import Attempt
 from dkv.recipes import RunNotStarted, ScheduleControl, ScheduleNotFound
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
@@ -27,7 +28,7 @@ from dkv_services.admin.scheduled_jobs import (
     read_job,
 )
 from dkv_services.formatting.json_values import JsonObject, to_unix_ms
-from dkv_services.formatting.text import escape, format_count, format_time_span
+from dkv_services.formatting.text import format_count, format_time_span
 
 _COLUMNS = ("name", "last_run", "next_due", "schedule")
 

@@ -6,6 +6,7 @@ import time
 
 import click
 
+from dkv._host.text import escape
 from dkv.client import Denied, RequestError
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
@@ -13,7 +14,7 @@ from dkv_cli.output import Table, format_json, print_note
 from dkv_cli.parameter_types import BYTES, IDENTIFIER
 from dkv_services.admin.monitoring.log_tail import AppliedCommand, apply_latency_us, follow_log
 from dkv_services.formatting.json_values import JsonObject
-from dkv_services.formatting.text import escape, format_duration
+from dkv_services.formatting.text import format_duration
 
 # The table hides these operations, because they occur every second while leases exist.
 _HIDDEN_OPS = ("noop", "lease_renew")

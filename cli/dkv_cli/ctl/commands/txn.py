@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import click
 
-from dkv._host.text import printable
+from dkv._host.text import escape, printable
 from dkv._host.text_input import NotTextError, read_lines
 from dkv._limits import MAX_TXN_PARTS, MAX_VALUE_BYTES
 from dkv.client import Deleted, Outcome, Rejected
@@ -21,7 +21,7 @@ from dkv_cli.output import print_result
 from dkv_cli.parameter_types import BYTES
 from dkv_services.formatting.items import item_to_json
 from dkv_services.formatting.json_values import JsonObject
-from dkv_services.formatting.text import escape, format_count
+from dkv_services.formatting.text import format_count
 
 T = TypeVar("T")
 Lines = Sequence[bytes]

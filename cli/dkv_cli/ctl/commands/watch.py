@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from dkv._host.text import escape
 from dkv.client import AsyncClient, Compacted, Event
 from dkv_cli.ctl.argument_parsing import WrapperCommand
 from dkv_cli.ctl.options import GlobalOptions
@@ -15,7 +16,6 @@ from dkv_cli.log_output import logging_to_stderr
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import BYTES, COUNT, REVISION
 from dkv_services.formatting.items import format_event_value, watch_event_to_json
-from dkv_services.formatting.text import escape
 from dkv_services.supervisor.on_change import WatchRunner
 
 

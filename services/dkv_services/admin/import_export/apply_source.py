@@ -14,7 +14,7 @@ from typing import Any
 
 from dkv._deploy_names import NameFilter
 from dkv._host.files import FileError, input_name, open_input
-from dkv._host.text import printable, quote_key
+from dkv._host.text import escape, printable, quote_key
 from dkv._limits import MAX_APPLY_KEYS, MIB
 from dkv.client import ChangePlan, Client
 from dkv_services.admin.import_export import checkouts
@@ -40,7 +40,7 @@ from dkv_services.admin.import_export.source_items import (
     SourceError,
     SourceItem,
 )
-from dkv_services.formatting.text import escape, format_count, shorten
+from dkv_services.formatting.text import format_count, shorten
 
 # The source is held in memory, and most of it may be unchanged, so one request is not its limit.
 MAX_SOURCE_BYTES = 256 * MIB

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from dkv._host.text import escape
 from dkv_services.admin.import_export.source_items import SkippedItem, SourceError
-from dkv_services.formatting.text import escape
 
 HIDDEN_TARGET_REASON = "symlink points to a hidden path"
 _MAX_DISPLAYED_PATH_CHARS = 200

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from dkv._errors import Code
 from dkv._host.files import FileError
+from dkv._host.text import escape
 from dkv._limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH, MIB
 from dkv.client import AsyncClient, Do, If, Invalid, RequestError, Uncertain
 from dkv_services.admin.import_export.progress import ProgressReporter
@@ -30,7 +31,7 @@ from dkv_services.admin.import_export.source_items import (
     SkippedItem,
     SourceItem,
 )
-from dkv_services.formatting.text import escape, format_count
+from dkv_services.formatting.text import format_count
 
 if TYPE_CHECKING:
     from dkv_services.admin.import_export.queue_importer import QueueImporter

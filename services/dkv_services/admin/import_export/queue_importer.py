@@ -13,6 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 from dkv import lowlevel
+from dkv._host.text import escape
 from dkv._limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH
 from dkv._pause import parse_pause
 from dkv.client import AsyncClient, Code, Do, If, Invalid, Uncertain
@@ -24,7 +25,7 @@ from dkv_services.admin.import_export.queue_progress import ImportHistory, Verdi
 from dkv_services.admin.import_export.queue_source import SourceJob, SourceQueue
 from dkv_services.admin.import_export.queue_types import DoubtfulJobs, JobCounts
 from dkv_services.admin.import_export.source_items import SkippedItem
-from dkv_services.formatting.text import escape, format_count
+from dkv_services.formatting.text import format_count
 
 _MAX_BATCH_JOBS = MAX_TXN_LIST_LENGTH - 1  # One operation writes the progress key.
 _MAX_KEYS_PER_JOB = 6  # This includes those in conditions.

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from dkv._errors import Misconfigured
 from dkv._host.resources import request_open_files
+from dkv._host.text import escape
 from dkv._limits import SECOND
 from dkv._protocol.status import NodeStatus
 from dkv.client import Client, Denied, RequestError
@@ -23,7 +24,6 @@ from dkv_services.check.bench.connection import Load, LoadOperation
 from dkv_services.check.bench.costs import NodeCost, compute_cost
 from dkv_services.check.bench.generator import BenchTarget, Concurrency, LoadGenerator, LoadResult
 from dkv_services.check.bench.template import build_template, format_key
-from dkv_services.formatting.text import escape
 from dkv_services.tool_errors import UnreachableError
 
 # Random operations are generated in advance and repeated, to keep that work out of the measurement.

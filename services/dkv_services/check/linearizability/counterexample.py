@@ -10,6 +10,7 @@ dropped.
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from dkv._host.text import escape
 from dkv_services.check.linearizability.model import ABSENT, KeyState
 from dkv_services.check.linearizability.operation import RecordedOp
 from dkv_services.check.linearizability.search import KeyVerdict, find_final_states, search
@@ -253,5 +254,5 @@ def _format_bytes(value: bytes | None) -> str:
     """Abbreviate untrusted bytes, and escape them so that they cannot control a terminal."""
     if value is None:
         return "nothing"
-    text = ascii(value.decode("utf-8", "backslashreplace"))
+    text = f"'{escape(value)}'"
     return text if len(text) <= 60 else f"{text[:40]}…{text[-16:]} ({len(value)} bytes)"

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 from dkv._errors import Code
 from dkv._host.output_files import open_output
+from dkv._host.text import escape
 from dkv.client import AsyncClient, RequestError
 from dkv_services.admin.monitoring.node_set import create_pinned_client, discover_nodes
 from dkv_services.check.linearizability import RecordedOp, write_line
 from dkv_services.check.linearizability.recorder import AsyncRecorder, merge_histories
-from dkv_services.formatting.text import escape
 from dkv_services.tool_errors import UnreachableError
 
 # Each client pauses for a random time between operations, to keep the load on the cluster low.

@@ -12,6 +12,7 @@ import pytest
 
 from dkv._errors import Code, request_error
 from dkv._host.process_identity import describe_process
+from dkv._host.text import escape
 from dkv._limits import DEFAULT_LIST_LIMIT, MAX_KEY_BYTES
 from dkv._protocol.status import NodeStatus, StateMachineStatus
 from dkv.client import Client, ConditionFailed, Unavailable, Uncertain
@@ -21,7 +22,6 @@ from dkv_cli.exit_codes import Exit
 from dkv_cli.progress import ProgressBar
 from dkv_services.admin.import_export.importer import Importer
 from dkv_services.admin.import_export.source_items import KeyValue
-from dkv_services.formatting.text import escape
 from tests.support.backup.sample_backup import BACKUP
 from tests.support.client.memory_ctl import Ctl
 
