@@ -23,8 +23,8 @@ from amqp.exceptions import MessageNacked
 from celery import beat, schedules
 
 from dkv import lowlevel
+from dkv._compat.gevent import SharedEvent
 from dkv.client import AsyncClient, Client, Invalid, Misconfigured
-from dkv.client._concurrency.gevent_compat import SharedEvent
 from dkv.recipes import AsyncScheduledRun, AsyncScheduledTask
 from dkv.recipes._base import AsyncBackgroundRecipe, check_count, to_bytes
 from dkv.recipes._blocking import run_into_future

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from dkv import _timers
+from dkv._compat import timers
 from dkv._limits import MAX_TAKE_KEYS
 from dkv._prefixes import check_prefix
 from dkv._protocol import ops
@@ -133,7 +133,7 @@ async def sleep_until(kv: AsyncClient, time: float) -> None:
         time: The value that `wall_time` must reach, in seconds since the Unix epoch.
     """
     while seconds := sleep_step(kv, time):
-        await _timers.sleep(seconds)
+        await timers.sleep(seconds)
 
 
 def sleep_step(kv: AsyncClient, time: float) -> float:

@@ -25,7 +25,7 @@ The implementation, from top to bottom:
     _engine/                       the non-blocking core: batching, retries, failover and sockets
     _connection_state              the connection state and the log
     _config/                       finding the cluster and loading credentials
-    _concurrency/                  living with the application's threads, event loops and forks
+    _concurrency/                  sharing work between threads, tasks and event loops
 """
 
 from typing import TYPE_CHECKING

@@ -13,9 +13,9 @@ from typing import Any, Literal, Self, TypeVar
 
 from msgspec.structs import replace
 
-from dkv import _timers
+from dkv._compat import timers
+from dkv._compat.process_identity import current_process
 from dkv._errors import Code, LeaseLost, Rejected, RequestError, Uncertain
-from dkv._host.process_identity import current_process
 from dkv.client._async_methods import AsyncMethods
 from dkv.client._concurrency.callbacks import INFO, WARNING
 from dkv.client._engine import calls
@@ -119,7 +119,7 @@ class AsyncLease:
         # The background tasks. The list is empty unless the lease is held.
         self._tasks: list[asyncio.Task[None]] = []
         # The timers that start further tasks.
-        self._timers: list[_timers.Timer] = []
+        self._timers: list[timers.Timer] = []
         self._not_held_reason = "it has not been granted yet; use `await` or `async with`"
         # What the log should name as lost with the lease, such as its lock.
         self._purpose = ""
@@ -249,7 +249,7 @@ class AsyncLease:
         if self.lost.is_set():
             timeout = _LOST_REVOKE_TIMEOUT_S
         while futures := self._pending_cleanups():
-            await _timers.wait(futures, timeout=timeout or self._driver.timeout)
+            await timers.wait(futures, timeout=timeout or self._driver.timeout)
             if not all(future.done() for future in futures):
                 return
 
@@ -314,7 +314,7 @@ class AsyncLease:
     def _run_later(self, delay_s: float, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Call `_run_while_held` after a delay, which spares a briefly held lock the task."""
         loop = asyncio.get_running_loop()
-        self._timers.append(_timers.call_later(loop, delay_s, lambda: self._run_while_held(work())))
+        self._timers.append(timers.call_later(loop, delay_s, lambda: self._run_while_held(work())))
 
     def _run_while_held(self, coroutine: Any) -> None:
         """Run a coroutine in a task. If the task finishes for any reason, the lease is lost."""
@@ -334,7 +334,7 @@ class AsyncLease:
             # TTL are then due together, so their renewals can share a message.
             period = self.ttl / _RENEWALS_PER_TTL
             due_at = ((self._renewed_at + RETRY_DELAY_S) // period + 1) * period
-            await _timers.sleep(min(max(due_at - clock(), RETRY_DELAY_S), _MAX_SLEEP_S))
+            await timers.sleep(min(max(due_at - clock(), RETRY_DELAY_S), _MAX_SLEEP_S))
             sent_at = clock()
             stalled_s = self._stalls.total_s
             if not self.remaining:
@@ -360,7 +360,7 @@ class AsyncLease:
         while remaining := self.remaining:
             seconds = min(remaining + 0.001, self.ttl / _CHECKS_PER_TTL, _MAX_SLEEP_S)
             self._stalls.begin_sleep(seconds)
-            await _timers.sleep(seconds)
+            await timers.sleep(seconds)
 
     def _mark_lost(self, reason: str, log_level: int = WARNING) -> None:
         if self._tasks:

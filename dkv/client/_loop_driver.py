@@ -22,12 +22,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import zmq
 
-from dkv import _timers
+from dkv._compat import timers
+from dkv._compat.forks import keep_for_parent, notice_fork, register_fork_handler
+from dkv._compat.process_identity import describe_process
 from dkv._errors import Rejected, RequestError
 from dkv._host.clock import WallClock, lease_clock
-from dkv._host.process_identity import describe_process
 from dkv.client._concurrency.callbacks import INFO
-from dkv.client._concurrency.forks import keep_for_parent, notice_fork, register_fork_handler
 from dkv.client._concurrency.loop_owner import LoopOwner
 from dkv.client._concurrency.loop_readers import LoopReaders
 from dkv.client._concurrency.tasks import start_task
@@ -83,7 +83,7 @@ class LoopDriver:
     def _reset_state(self) -> None:
         """Start without an event loop."""
         self.loop: asyncio.AbstractEventLoop | None = None
-        self._timer: _timers.Timer | None = None
+        self._timer: timers.Timer | None = None
         self._timer_us = 0
         self._scheduled_flush: asyncio.Handle | None = None
         self.cleanups: dict[asyncio.Future[CallResult], None] = {}
@@ -421,7 +421,7 @@ class LoopDriver:
         if self.loop is not None:
             self._timer_us = wake_us
             delay_s = engine.time_until(wake_us) / 1_000_000
-            self._timer = _timers.call_later(
+            self._timer = timers.call_later(
                 self.loop, delay_s, _call_weakly, weakref.WeakMethod(self._on_timer)
             )
 
@@ -436,9 +436,9 @@ def _call_weakly(method: "weakref.WeakMethod[Callable[..., None]]", *args: int) 
 
 async def _wait_despite_cancellation(futures: Iterable[asyncio.Future[Any]]) -> None:
     """Wait up to _CLOSE_TIMEOUT_S for the futures, ignoring cancellation."""
-    deadline = _timers.now() + _CLOSE_TIMEOUT_S
-    while _timers.now() < deadline and (
+    deadline = timers.now() + _CLOSE_TIMEOUT_S
+    while timers.now() < deadline and (
         pending := [future for future in futures if not future.done()]
     ):
         with suppress(asyncio.CancelledError):
-            await _timers.wait(pending, timeout=deadline - _timers.now())
+            await timers.wait(pending, timeout=deadline - timers.now())

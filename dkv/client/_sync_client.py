@@ -13,13 +13,13 @@ from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
+from dkv._compat.forks import notice_fork
 from dkv._errors import RequestError
 from dkv._security.certificate import CLIENT_ROLES
 from dkv.client._blocking.methods import SyncMethods
 from dkv.client._blocking.shared_engine import SharedEngine
 from dkv.client._blocking.wrappers import Lease, Watch
 from dkv.client._concurrency.callbacks import CallbackQueue
-from dkv.client._concurrency.forks import notice_fork
 from dkv.client._config.credentials import FilePath
 from dkv.client._connection_state import ConnectionState
 from dkv.client._engine import calls

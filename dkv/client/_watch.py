@@ -22,16 +22,16 @@ from typing import Any, NamedTuple, Self
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dkv import _timers
+from dkv._compat import timers
+from dkv._compat.forks import keep_for_parent, register_fork_handler
+from dkv._compat.process_identity import current_process
 from dkv._errors import Code, Compacted, Invalid, Rejected, Unavailable
-from dkv._host.process_identity import current_process
 from dkv._limits import MAX_SUB_REVISIONS
 from dkv._protocol import ops
 from dkv._protocol.cursor import Cursor, read_cursor
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.results import Item, WatchEvent, WatchResult
 from dkv.client._async_methods import AsyncMethods
-from dkv.client._concurrency.forks import keep_for_parent, register_fork_handler
 from dkv.client._engine.calls import LINEARIZABLE, Key, as_bytes, as_seconds
 from dkv.client._engine.grouping import CallResult
 from dkv.client._loop_driver import LoopDriver
@@ -424,7 +424,7 @@ class AsyncWatch:
         The poll outlives a timeout, so even short timeouts make progress.
         """
         loop = asyncio.get_running_loop()
-        deadline = None if timeout is None else _timers.now() + as_seconds("timeout", timeout)
+        deadline = None if timeout is None else timers.now() + as_seconds("timeout", timeout)
         if self._position is None and self._fetch and isinstance(self._fetch.error, Unavailable):
             # The start failed while nobody was waiting, so that outage may be long over.
             self._retry_log.record_failure(self._fetch.error)
@@ -442,7 +442,7 @@ class AsyncWatch:
             fetch.waiters[wakeup] = self
             timer = None
             if deadline is not None:
-                timer = _timers.call_later(loop, deadline - _timers.now(), _time_out, wakeup)
+                timer = timers.call_later(loop, deadline - timers.now(), _time_out, wakeup)
             try:
                 if not await wakeup:
                     return False
@@ -494,7 +494,7 @@ class AsyncWatch:
             self._join(_TaskFetch(self._reset()))
         elif isinstance(error, Unavailable) and self._position is not None:
             self._retry_log.record_failure(error)
-            self._join(_TaskFetch(_timers.sleep(RETRY_DELAY_S)))
+            self._join(_TaskFetch(timers.sleep(RETRY_DELAY_S)))
         else:
             raise error
 

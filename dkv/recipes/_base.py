@@ -11,9 +11,10 @@ from functools import partial
 from types import CodeType, TracebackType
 from typing import Any, Self
 
-from dkv import _timers, lowlevel
-from dkv._failures import ungroup_exit
-from dkv._host.process_identity import current_process
+from dkv import lowlevel
+from dkv._compat import timers
+from dkv._compat.failures import ungroup_exit
+from dkv._compat.process_identity import current_process
 from dkv._retry_log import RetryLog
 from dkv.client import (
     AsyncClient,
@@ -72,11 +73,11 @@ class RetryPause(RetryLog):
         self.record_failure(error)
         code = error.code if isinstance(error, RequestError) else None
         if isinstance(error, Denied | Invalid) or code is Code.LEASE_LIMIT_EXCEEDED:
-            await _timers.sleep(_REJECTED_DELAY_S)
+            await timers.sleep(_REJECTED_DELAY_S)
         elif code in (Code.QUOTA_EXCEEDED, Code.DISK_LOW):
-            await _timers.sleep(_NO_SPACE_DELAY_S)
+            await timers.sleep(_NO_SPACE_DELAY_S)
         else:
-            await _timers.sleep(RETRY_DELAY_S)
+            await timers.sleep(RETRY_DELAY_S)
 
 
 def require_async_client(kv: object, recipe: object) -> None:
@@ -352,7 +353,7 @@ class AsyncBackgroundRecipe(ABC):
         """Return whether a condition came true in time. Raise if the recipe stops first."""
         lowlevel.claim_loop(self._kv)
         try:
-            async with _timers.timeout(timeout):
+            async with timers.timeout(timeout):
                 while not condition() and self.running:
                     await self._changed.wait()
         except TimeoutError:

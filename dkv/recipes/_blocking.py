@@ -10,8 +10,9 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Generic, Self, TypeVar
 
-from dkv import _timers, lowlevel
-from dkv._host.process_identity import current_process
+from dkv import lowlevel
+from dkv._compat import timers
+from dkv._compat.process_identity import current_process
 from dkv._retry_log import RetryLog
 from dkv.client import AsyncClient, Client, DkvError, Rejected
 from dkv.lowlevel import BackgroundRunner
@@ -179,7 +180,7 @@ class ThreadRetry:
         """Wait after a failed attempt. Nothing announces that a thread has become available."""
         self._paused_count += 1
         try:
-            await _timers.sleep(RETRY_DELAY_S)
+            await timers.sleep(RETRY_DELAY_S)
         finally:
             self._paused_count -= 1
 

@@ -47,7 +47,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Self, overload
 
 from dkv import lowlevel
-from dkv._host.process_identity import ProcessIdentity, current_process
+from dkv._compat.process_identity import ProcessIdentity, current_process
 from dkv._missing_attribute import MissingAttribute
 from dkv.client import (
     AsyncClient,

@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from dkv import _timers, lowlevel
+from dkv import lowlevel
+from dkv._compat import timers
 from dkv.client import (
     AsyncClient,
     AsyncLeaderPermit,
@@ -94,7 +95,7 @@ class AsyncFunctionRecipe(AsyncBackgroundRecipe):
         """Cancel the function, and wait until it has finished."""
         self._cancel_function(run)
         while not run.done():
-            await _timers.wait([run], timeout=_SLOW_STOP_WARNING_S)
+            await timers.wait([run], timeout=_SLOW_STOP_WARNING_S)
             if not run.done():
                 logger.warning("%s is still waiting for its function to stop", self._description)
 

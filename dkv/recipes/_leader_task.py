@@ -21,8 +21,9 @@ import inspect
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from dkv import _timers, lowlevel
-from dkv._failures import is_failure, ungroup_exit
+from dkv import lowlevel
+from dkv._compat import timers
+from dkv._compat.failures import is_failure, ungroup_exit
 from dkv.client import (
     AsyncClient,
     AsyncLeaderPermit,
@@ -150,7 +151,7 @@ class AsyncLeaderTask(AsyncFunctionRecipe):
         while True:
             self._permit = await self._campaign()
             delay = await self._lead(self._permit)
-            await _timers.sleep(delay)
+            await timers.sleep(delay)
 
     async def _campaign(self) -> AsyncLeaderPermit:
         value = lowlevel.default_lock_value(self._kv) if self._value is None else self._value

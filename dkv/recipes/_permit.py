@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
-from dkv import _timers, lowlevel
+from dkv import lowlevel
+from dkv._compat import timers
 from dkv.client import (
     AsyncClient,
     AsyncPermit,
@@ -104,7 +105,7 @@ class SharedPermit(AsyncPermit):
             self._report_loss()
 
     async def _watch_key(self) -> None:
-        await _timers.sleep(_WATCH_DELAY_S)
+        await timers.sleep(_WATCH_DELAY_S)
         self._mark_lost(await self._wait_for_loss())
         await self._lease.revoke()
 

@@ -13,7 +13,8 @@ host, it would have to wait for that lease, or take the key from a process that 
 from contextlib import suppress
 from dataclasses import dataclass
 
-from dkv import _timers, lowlevel
+from dkv import lowlevel
+from dkv._compat import timers
 from dkv.client import (
     AsyncClient,
     AsyncLease,
@@ -190,7 +191,7 @@ class AsyncRegistration(AsyncBackgroundRecipe):
             action = "deleted" if event.kind == "delete" else "overwritten"
             self._report_loss(f"the key was {action}")
         # Limit the rate of writes, in case another program keeps deleting the key.
-        await _timers.sleep(RETRY_DELAY_S)
+        await timers.sleep(RETRY_DELAY_S)
 
     def _report_loss(self, reason: str) -> None:
         if self._has_key:

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field, replace
 from math import isqrt
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
+from dkv._compat.failures import find_exit
 from dkv._errors import DkvError
-from dkv._failures import find_exit
 from dkv._missing_attribute import MissingAttribute
 from dkv._schedule_record import parse_record
 from dkv.client import Event

@@ -24,7 +24,8 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-from dkv import _timers, lowlevel
+from dkv import lowlevel
+from dkv._compat import timers
 from dkv.client import (
     AsyncBaseLock,
     AsyncClient,
@@ -176,10 +177,10 @@ class Contender:
 
     async def acquire(self, seconds: float) -> SharedPermit | None:
         """Return a new permit, or None after `seconds`, which may be infinite."""
-        self._deadline = _timers.now() + seconds
+        self._deadline = timers.now() + seconds
         # A single try has no time limit of its own, and leaves it to the client's timeout.
         with suppress(TimeoutError):
-            async with _timers.timeout(
+            async with timers.timeout(
                 seconds + _REQUEST_GRACE_S if 0 < seconds < math.inf else None
             ):
                 return await self._attempt_until_deadline()
@@ -204,12 +205,12 @@ class Contender:
                 await self._revoke_pending()
             if self._time_left() == 0:
                 return None
-            await _timers.sleep(RETRY_DELAY_S)
+            await timers.sleep(RETRY_DELAY_S)
 
     def _time_left(self) -> float | None:
         if self._deadline == math.inf:
             return None
-        return max(self._deadline - _timers.now(), 0.0)
+        return max(self._deadline - timers.now(), 0.0)
 
     async def _attempt(self) -> SharedPermit | None:
         permit = await self._try_without_waiting() or await self._wait_in_line()
@@ -258,7 +259,7 @@ class Contender:
             except TRANSIENT_ERRORS as error:
                 self._line.pause.record_failure(error)
                 await self._revoke_pending()
-            await _timers.sleep(RETRY_DELAY_S)
+            await timers.sleep(RETRY_DELAY_S)
         return None
 
     async def _wait_for_release(self, place: AsyncPermit, revision: int) -> None:
@@ -268,7 +269,7 @@ class Contender:
         )
         loss = asyncio.create_task(place.lost.wait())
         try:
-            await _timers.wait(
+            await timers.wait(
                 [change, loss], timeout=self._time_left(), return_when=asyncio.FIRST_COMPLETED
             )
         finally:
@@ -323,5 +324,5 @@ def _release_on_close(kv: AsyncClient, place: AsyncPermit) -> Iterator[None]:
 async def _clean_up(revocation: Awaitable[None]) -> None:
     """Start a revocation, but do not let an outage delay the caller for long."""
     with suppress(TimeoutError):
-        async with _timers.timeout(_CLEANUP_TIMEOUT_S):
+        async with timers.timeout(_CLEANUP_TIMEOUT_S):
             await revocation

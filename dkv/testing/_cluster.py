@@ -10,10 +10,11 @@ from typing import Any, Self, TypedDict, TypeVar, Unpack
 
 import zmq
 
+from dkv._compat.gevent import SharedEvent, start_thread, unpatched
+from dkv._compat.process_identity import current_process
 from dkv._errors import Code, Misconfigured, Rejected
 from dkv._host.clock import WallClock, memory_cluster_clocks
 from dkv._host.polling import MIN_SLEEP_S
-from dkv._host.process_identity import current_process
 from dkv._ids import INSECURE_PRINCIPAL
 from dkv._limits import MS
 from dkv._packing import pack
@@ -28,7 +29,6 @@ from dkv._protocol.frames import (
     read_replies,
 )
 from dkv.client import AsyncClient, AsyncLease, Client
-from dkv.client._concurrency.gevent_compat import SharedEvent, start_thread, unpatched
 from dkv.client._engine.calls import as_seconds
 from dkv.testing._certificates import build_grants
 from dkv.testing._node import MemoryNode, ReplyFrame

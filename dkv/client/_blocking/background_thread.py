@@ -2,7 +2,7 @@
 
 These features are implemented only as coroutines. The thread has its own event loop and its own
 `AsyncClient`, so leases are renewed even while the application computes or blocks. It starts on
-first use, and is a real OS thread even under gevent (`gevent_compat.py`).
+first use, and is a real OS thread even under gevent (`_compat/gevent.py`).
 """
 
 import asyncio
@@ -15,13 +15,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Generic, TypeVar, TypeVarTuple
 
-from dkv._errors import Code, Misconfigured, Rejected
-from dkv._host.clock import monotonic_s
-from dkv._host.polling import MAX_SLEEP_S, POLL_FUNCTION, WakePipe, create_selector
-from dkv._host.process_identity import current_process
-from dkv.client._async_client import AsyncClient
-from dkv.client._concurrency.forks import keep_for_parent, notice_fork, register_fork_handler
-from dkv.client._concurrency.gevent_compat import (
+from dkv._compat.forks import keep_for_parent, notice_fork, register_fork_handler
+from dkv._compat.gevent import (
     LossEvent,
     SharedEvent,
     callback_starter,
@@ -30,8 +25,13 @@ from dkv.client._concurrency.gevent_compat import (
     thread_id,
     unpatched,
 )
+from dkv._compat.process_identity import current_process
+from dkv._compat.uwsgi import check_uwsgi_options
+from dkv._errors import Code, Misconfigured, Rejected
+from dkv._host.clock import monotonic_s
+from dkv._host.polling import MAX_SLEEP_S, POLL_FUNCTION, WakePipe, create_selector
+from dkv.client._async_client import AsyncClient
 from dkv.client._concurrency.tasks import start_task
-from dkv.client._concurrency.uwsgi import check_uwsgi_options
 from dkv.client._engine.connections import open_pipe
 from dkv.client._engine.core import closed_error
 from dkv.client._tracing import copy_trace_context

@@ -6,7 +6,7 @@ The threads that wait for a result form a queue. The thread at its head is the d
 sockets for everyone, and is the only thread that changes the engine. Other threads submit their
 work through `_actions`. A thread that leaves the queue wakes the next driver. In a single-threaded
 program the caller is always the driver, so no thread switch is needed. Under gevent, the same
-applies to greenlets (`gevent_compat.py`).
+applies to greenlets (`_compat/gevent.py`).
 
 An exception from a signal handler, such as Ctrl-C, can interrupt a thread anywhere. If it
 interrupts the engine, the engine's state is unknown, so the engine is reset.
@@ -23,16 +23,16 @@ from typing import Any
 
 import zmq
 
-from dkv._errors import Code, RequestError, Uncertain
-from dkv._host.polling import POLLIN, WakePipe, create_poll
-from dkv.client._concurrency.forks import keep_for_parent, notice_fork, register_fork_handler
-from dkv.client._concurrency.gevent_compat import (
+from dkv._compat.forks import keep_for_parent, notice_fork, register_fork_handler
+from dkv._compat.gevent import (
     Wakeup,
     current_thread_or_greenlet,
     get_poll_function,
     is_hub,
 )
-from dkv.client._concurrency.uwsgi import is_uwsgi_master
+from dkv._compat.uwsgi import is_uwsgi_master
+from dkv._errors import Code, RequestError, Uncertain
+from dkv._host.polling import POLLIN, WakePipe, create_poll
 from dkv.client._engine.calls import CallSpec
 from dkv.client._engine.connections import describe_socket_error, open_pipe
 from dkv.client._engine.core import Engine, closed_error

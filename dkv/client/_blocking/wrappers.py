@@ -8,8 +8,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
+from dkv._compat.gevent import LossEvent, callback_starter
 from dkv._errors import DkvError
-from dkv.client._concurrency.gevent_compat import LossEvent, callback_starter
 from dkv.client._engine.calls import check_on_lost
 from dkv.client._results import Event
 

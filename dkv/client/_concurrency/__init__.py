@@ -1,1 +1,1 @@
-"""Adapt the client to the application's threads, greenlets, event loops and forks."""
+"""How a client shares its work between threads, tasks and event loops."""

@@ -3,8 +3,8 @@
 import threading
 from typing import Generic, TypeVar
 
+from dkv._compat.process_identity import ProcessIdentity, current_process
 from dkv._errors import Code, Invalid
-from dkv._host.process_identity import ProcessIdentity, current_process
 
 PermitT = TypeVar("PermitT")
 

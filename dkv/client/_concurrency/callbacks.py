@@ -11,8 +11,8 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import TYPE_CHECKING
 
-from dkv.client._concurrency.forks import register_fork_handler
-from dkv.client._concurrency.gevent_compat import callback_starter, thread_id, unpatched
+from dkv._compat.forks import register_fork_handler
+from dkv._compat.gevent import callback_starter, thread_id, unpatched
 
 if TYPE_CHECKING:
     from logging import Logger

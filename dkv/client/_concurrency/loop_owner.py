@@ -3,8 +3,8 @@
 import asyncio
 import weakref
 
+from dkv._compat.gevent import unpatched
 from dkv._errors import Code, Rejected
-from dkv.client._concurrency.gevent_compat import unpatched
 
 
 class _ThreadMarker:

@@ -12,8 +12,8 @@ import asyncio
 from _queue import SimpleQueue
 from collections.abc import Callable
 
+from dkv._compat.gevent import start_thread, unpatched
 from dkv._host.polling import POLL_FUNCTION, POLLIN, WakePipe, create_poll
-from dkv.client._concurrency.gevent_compat import start_thread, unpatched
 
 
 class LoopReaders:

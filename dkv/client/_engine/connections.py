@@ -14,13 +14,13 @@ from typing import TypeVar
 import zmq
 from zmq.utils import z85
 
+from dkv._compat.forks import keep_for_parent
+from dkv._compat.gevent import start_thread
+from dkv._compat.process_identity import current_process
 from dkv._host.clock import now_s
-from dkv._host.process_identity import current_process
 from dkv._host.resolver import Resolver
 from dkv._security.certificate import Certificate
 from dkv._security.errors import CertificateError
-from dkv.client._concurrency.forks import keep_for_parent
-from dkv.client._concurrency.gevent_compat import start_thread
 from dkv.client._config.credentials import CredentialFiles, CurveKeys
 from dkv.client._engine.node_socket import NodeSocket
 from dkv.client._engine.socket_factory import SocketFactory

@@ -10,7 +10,7 @@ import itertools
 
 import zmq
 
-from dkv._host.process_identity import ProcessIdentity, current_process
+from dkv._compat.process_identity import ProcessIdentity, current_process
 
 Socket = zmq.Socket[bytes]
 

@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Protocol, Self, TypeVar
 
+from dkv._compat.gevent import LossEvent, callback_starter
 from dkv._protocol.results import Item
 from dkv.client._concurrency.block_slot import Block, BlockSlot
-from dkv.client._concurrency.gevent_compat import LossEvent, callback_starter
 from dkv.client._engine.calls import Key, check_on_lost
 from dkv.client._locks.guard import guard
 from dkv.client._locks.misuse import NotAPermit

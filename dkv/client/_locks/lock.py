@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable
 from typing import TypeVar
 
-from dkv import _timers
+from dkv._compat import timers
 from dkv._errors import Code, DkvError, Invalid, LeaseLost, Unavailable, Uncertain
 from dkv._protocol.results import Item
 from dkv.client._engine import calls
@@ -67,7 +67,7 @@ class _Acquirer:
             if clock() >= deadline:
                 return None
             transient_errors = _OUTAGE_ERRORS
-            await _timers.sleep(RETRY_DELAY_S)
+            await timers.sleep(RETRY_DELAY_S)
 
 
 class AsyncLock(AsyncBaseLock):

@@ -16,7 +16,7 @@ import math
 from collections.abc import Awaitable
 from contextlib import suppress
 
-from dkv import _timers
+from dkv._compat import timers
 from dkv._errors import Code, Compacted, LeaseLost, RequestError, Unavailable
 from dkv._protocol import ops
 from dkv._protocol.results import WatchResult
@@ -150,7 +150,7 @@ class LockPermit(AsyncPermit):
             joined = await lease.grant(put, self._queue.summary())
             self.token = self._position.token = joined.store_revision
             with suppress(TimeoutError):
-                async with _timers.timeout(self._request_timeout()):
+                async with timers.timeout(self._request_timeout()):
                     self._was_acquired = await self._wait_for_turn(joined, deadline)
         finally:
             if not self._was_acquired:
@@ -185,7 +185,7 @@ class LockPermit(AsyncPermit):
                 )
             except (Unavailable, Compacted) as error:
                 self._retry_log.record_failure(error)
-                await _timers.sleep(RETRY_DELAY_S)
+                await timers.sleep(RETRY_DELAY_S)
 
     async def _poll_for_handover(self, predecessor: QueuePosition, deadline: float) -> bool:
         """Poll the predecessor's key once, and return whether the response grants the lock."""
@@ -251,7 +251,7 @@ class LockPermit(AsyncPermit):
                         reason = str(error)
                         break
                     self._retry_log.record_failure(error)
-                    await _timers.sleep(_OWN_KEY_WATCH_DELAY_S)
+                    await timers.sleep(_OWN_KEY_WATCH_DELAY_S)
         self._lease.mark_lost(reason)
         # Without the lease, no later put can bring the key back into the queue.
         self._lease.start_revoke()
@@ -303,7 +303,7 @@ class AsyncLeaderPermit(LockPermit):
             # Someone else has changed the key. Wait until `_watch_own_key` either confirms the new
             # version or marks the lease as lost.
             while lease.remaining and position.version == version:
-                await _timers.sleep(RETRY_DELAY_S)
+                await timers.sleep(RETRY_DELAY_S)
 
 
 async def _completes_while_held(work: Awaitable[None], lease: AsyncLease, seconds: float) -> bool:
@@ -311,7 +311,7 @@ async def _completes_while_held(work: Awaitable[None], lease: AsyncLease, second
     work_task = start_task(work)
     loss_task = start_task(lease.lost.wait())
     try:
-        await _timers.wait(
+        await timers.wait(
             (work_task, loss_task),
             timeout=min(seconds, _QUEUE_REFRESH_S),
             return_when=asyncio.FIRST_COMPLETED,

@@ -10,9 +10,9 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Self
 
+from dkv._compat.failures import find_exit, ungroup_exit
+from dkv._compat.process_identity import current_process
 from dkv._errors import Code, Invalid, LeaseLost, LockTimeout, Rejected
-from dkv._failures import find_exit, ungroup_exit
-from dkv._host.process_identity import current_process
 from dkv.client._concurrency.block_slot import Block, BlockSlot
 from dkv.client._engine import calls
 from dkv.client._engine.calls import as_seconds

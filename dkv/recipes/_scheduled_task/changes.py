@@ -9,7 +9,8 @@ import math
 from contextlib import suppress
 from datetime import datetime
 
-from dkv import _timers, lowlevel
+from dkv import lowlevel
+from dkv._compat import timers
 from dkv.client import AsyncClient, Compacted, Event, RequestError
 from dkv.recipes._base import AsyncBackgroundRecipe, RetryPause, to_text
 from dkv.recipes._scheduled_task.keys import CONTROLS, RUN_LOCK, START_LOCK
@@ -59,7 +60,7 @@ class TaskChanges:
     async def _wait(self, timeout: float | None) -> None:
         self._changed.clear()
         with suppress(TimeoutError):
-            async with _timers.timeout(timeout):
+            async with timers.timeout(timeout):
                 await self._changed.wait()
 
 

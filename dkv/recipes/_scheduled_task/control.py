@@ -13,7 +13,8 @@ from datetime import UTC, datetime
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dkv import _timers, lowlevel
+from dkv import lowlevel
+from dkv._compat import timers
 from dkv._pause import Pause, begin_pause, encode_pause, parse_pause
 from dkv._schedule_record import parse_attempt
 from dkv.client import AsyncClient, Code, DkvError, Do, If, Invalid, Item, Rejected, Uncertain
@@ -141,7 +142,7 @@ class AsyncScheduleControl:
                 if timeout is None:
                     await self._wait_for_earlier_holder(revision)
                 with suppress(TimeoutError):
-                    async with _timers.timeout(_DEFAULT_TIMEOUT_S if timeout is None else timeout):
+                    async with timers.timeout(_DEFAULT_TIMEOUT_S if timeout is None else timeout):
                         await self._wait_for_change(key, revision)
                 return await self._settle(key, revision)
             except Rejected as error:

@@ -18,7 +18,8 @@ from typing import Annotated, NamedTuple
 import msgspec
 from msgspec import Meta, Struct
 
-from dkv import _timers, lowlevel
+from dkv import lowlevel
+from dkv._compat import timers
 from dkv._errors import before_write
 from dkv.client import AsyncClient, Do, If, RequestError
 from dkv.recipes._base import AsyncBackgroundRecipe, RetryPause, to_bytes
@@ -101,7 +102,7 @@ class EntryList(AsyncBackgroundRecipe):
                     await self._pause.after(error)
         except asyncio.CancelledError:
             with suppress(RequestError, TimeoutError):  # The list stays as after a crash.
-                async with _timers.timeout(_CLOSE_TIMEOUT_S):
+                async with timers.timeout(_CLOSE_TIMEOUT_S):
                     await self._write(is_stopping=True)
             raise
 
@@ -111,7 +112,7 @@ class EntryList(AsyncBackgroundRecipe):
         while True:
             await self._write(is_stopping=False)
             with suppress(TimeoutError):
-                async with _timers.timeout(_REFRESH_INTERVAL_S):
+                async with timers.timeout(_REFRESH_INTERVAL_S):
                     await self._wait_until_outdated()
 
     async def _wait_until_outdated(self) -> None:
@@ -123,7 +124,7 @@ class EntryList(AsyncBackgroundRecipe):
 
     async def _wait_for_absent_tasks(self) -> None:
         with suppress(TimeoutError):
-            async with _timers.timeout(_TASK_START_TIMEOUT_S):
+            async with timers.timeout(_TASK_START_TIMEOUT_S):
                 for name in self._absences:
                     await self.entries[name].is_stored.wait()
 

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from dkv import _timers
+from dkv._compat import timers
 
 _MAX_BATCH_SIZE = 16
 _SLOW_CALL_S = 0.5
@@ -29,7 +29,7 @@ class _SlotBatch:
         self._on_empty = on_empty
         self._waiting: dict[SlotPlace, asyncio.Future[bool]] = {}
         self._caller: SlotPlace | None = None
-        self._timer: _timers.Timer | None = None
+        self._timer: timers.Timer | None = None
 
     async def wait_to_call(self, member: "SlotPlace") -> bool:
         if self.is_slow or member not in self.members:
@@ -57,7 +57,7 @@ class _SlotBatch:
             self._caller = next(iter(self._waiting))
             self._answer(self._caller, may_call=True)
             loop = asyncio.get_running_loop()
-            self._timer = _timers.call_later(loop, _SLOW_CALL_S, self._dismiss_the_others)
+            self._timer = timers.call_later(loop, _SLOW_CALL_S, self._dismiss_the_others)
 
     def _dismiss_the_others(self) -> None:
         self.is_slow = True

@@ -14,8 +14,9 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from dkv import _timers, lowlevel
-from dkv._failures import is_failure
+from dkv import lowlevel
+from dkv._compat import timers
+from dkv._compat.failures import is_failure
 from dkv._schedule_record import Attempt, Record
 from dkv.client import (
     AsyncClient,
@@ -243,7 +244,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
                 self._set_ready()
                 await self._pause.after(error)
                 if error.code is Code.QUOTA_EXCEEDED:
-                    await _timers.sleep(_QUOTA_DELAY_S)
+                    await timers.sleep(_QUOTA_DELAY_S)
 
     async def _step(self) -> None:
         """Read the record, and then wait for the next run, or try to change the record."""
@@ -348,7 +349,7 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
             raise
         self._leave_slot()
         if not turn.result():
-            await _timers.sleep(RETRY_DELAY_S)
+            await timers.sleep(RETRY_DELAY_S)
 
     async def _end_turn(self, turn: asyncio.Task[bool]) -> None:
         """Give the function time to finish, and then the turn to record its outcome."""
@@ -356,9 +357,9 @@ class AsyncScheduledTask(AsyncFunctionRecipe):
         if (call := self._call) and not call.done():
             logger.info("%s is closing, and waits for its run", self._description)
             async with self._child_task(self._log.warn_of_slow_close()):
-                await _timers.wait([call], timeout=self._shutdown_timeout)
+                await timers.wait([call], timeout=self._shutdown_timeout)
             await self._stop_function(call)
-        await _timers.wait([turn], timeout=self._kv.timeout)
+        await timers.wait([turn], timeout=self._kv.timeout)
         turn.cancel()
 
     # -- a turn ----------------------------------------------------------------------------------

@@ -3,7 +3,8 @@
 from contextlib import suppress
 from datetime import datetime
 
-from dkv import _timers, lowlevel
+from dkv import lowlevel
+from dkv._compat import timers
 from dkv._schedule_record import Attempt, Record
 from dkv.client import AsyncClient, Item, RequestError
 from dkv.recipes._base import logger, to_text
@@ -82,7 +83,7 @@ class TaskLog:
             return
         await lowlevel.sleep_until(self._kv, next_due.timestamp())
         while True:
-            await _timers.sleep(self._next_overdue_warning_s - lowlevel.current_time(self._kv))
+            await timers.sleep(self._next_overdue_warning_s - lowlevel.current_time(self._kv))
             self._next_overdue_warning_s = lowlevel.current_time(self._kv) + _WARNING_INTERVAL_S
             logger.warning(
                 "%s: the next run is due, and waits for %s, which has been running for %.0f s",
@@ -93,7 +94,7 @@ class TaskLog:
 
     async def warn_of_slow_close(self) -> None:
         """Warn shortly before a supervisor is likely to kill the process."""
-        await _timers.sleep(_SLOW_CLOSE_WARNING_S)
+        await timers.sleep(_SLOW_CLOSE_WARNING_S)
         logger.warning(
             "%s cannot close until its run has finished; to limit the wait, set "
             "`shutdown_timeout`, or `--shutdown-timeout` for `dkvctl cron`",
@@ -103,7 +104,7 @@ class TaskLog:
     async def warn_of_other_holder(self, holder: Item, store: RecordStore) -> None:
         """Keep warning if the lock's holder has claimed no run, as with `dkvctl lock`."""
         while True:
-            await _timers.sleep(_WARNING_INTERVAL_S)
+            await timers.sleep(_WARNING_INTERVAL_S)
             with suppress(RequestError):  # The client logs an outage.
                 record = (await store.read()).record
                 last = record.latest_attempt if record else None

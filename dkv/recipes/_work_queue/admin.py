@@ -3,7 +3,8 @@
 import builtins
 from collections.abc import Sequence
 
-from dkv import _timers, lowlevel
+from dkv import lowlevel
+from dkv._compat import timers
 from dkv._errors import before_write
 from dkv._pause import Pause
 from dkv.client import AsyncClient, Code, Invalid
@@ -208,7 +209,7 @@ class AsyncQueueAdmin:
         """Read the status, and once more if the queue seems not to exist."""
         if (status := await self.status()).exists:
             return status
-        await _timers.sleep(_SECOND_LOOK_DELAY_S)
+        await timers.sleep(_SECOND_LOOK_DELAY_S)
         return await self.status()
 
     async def _triage(self, job_ids: Sequence[str], *, all: bool, retries: bool) -> JobReport:  # noqa: A002

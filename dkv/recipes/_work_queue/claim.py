@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dkv import _timers, lowlevel
-from dkv._host.process_identity import current_process
+from dkv import lowlevel
+from dkv._compat import timers
+from dkv._compat.process_identity import current_process
 from dkv.client import AsyncClient, Compare, Do, If, Rejected, RequestError
 from dkv.lowlevel import AllOf, TakenKey
 from dkv.recipes._base import TRANSIENT_ERRORS, RetryPause, logger
@@ -227,7 +228,7 @@ class Claim:
         if not self.has_ended and not self.is_inherited:
             timeout = self._kv.timeout if self.remaining else BRIEF_WAIT_S
             ending = self._start_ending([Do.put(self.keys.claim, b"")])
-            await _timers.wait([ending], timeout=timeout)
+            await timers.wait([ending], timeout=timeout)
 
     async def _count_in_advance(self) -> None:
         """Record what it means if this attempt is interrupted too. Otherwise it gets one more."""
@@ -322,7 +323,7 @@ class Claim:
 
     async def _move_later(self, target: JobKeys, delay: float) -> None:
         """Hold the claim for the delay, and then try again."""
-        await _timers.sleep(max(delay, _MIN_DELAY_AFTER_REJECTION_S))
+        await timers.sleep(max(delay, _MIN_DELAY_AFTER_REJECTION_S))
         try:
             await self._move(target)
         except RequestError as error:
@@ -379,4 +380,4 @@ async def release_all(kv: AsyncClient, claims: Iterable[Claim]) -> None:
     if claims := [claim for claim in claims if not claim.has_ended and not claim.is_inherited]:
         are_held = all(claim.remaining for claim in claims)
         timeout = kv.timeout if are_held else BRIEF_WAIT_S
-        await _timers.wait([claim.start_release() for claim in claims], timeout=timeout)
+        await timers.wait([claim.start_release() for claim in claims], timeout=timeout)

@@ -9,7 +9,8 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol
 
-from dkv import _timers, lowlevel
+from dkv import lowlevel
+from dkv._compat import timers
 from dkv.client import AsyncClient, Code, Do, If, Item, Rejected, RequestError
 from dkv.recipes._base import TRANSIENT_ERRORS, RetryPause, logger
 from dkv.recipes._work_queue.keys import QueueKeys
@@ -66,7 +67,7 @@ class ClaimLease:
         self._is_in_doubt = False
         self._is_revoked = False
         self._sweep: asyncio.Task[None] | None = None
-        self._unused_timer: _timers.Timer | None = None
+        self._unused_timer: timers.Timer | None = None
 
     @property
     def has_room(self) -> bool:
@@ -111,7 +112,7 @@ class ClaimLease:
     async def wait_for_sweep(self) -> None:
         """Give the release of unknown claims a moment to finish."""
         if self._sweep:
-            await _timers.wait([self._sweep], timeout=BRIEF_WAIT_S)
+            await timers.wait([self._sweep], timeout=BRIEF_WAIT_S)
 
     def close(self) -> None:
         """Add no further claims."""
@@ -139,7 +140,7 @@ class ClaimLease:
             self.lease.start_revoke()
         elif not self._unused_timer:
             loop = asyncio.get_running_loop()
-            self._unused_timer = _timers.call_later(loop, _MAX_UNUSED_S, self._close_if_unused)
+            self._unused_timer = timers.call_later(loop, _MAX_UNUSED_S, self._close_if_unused)
 
     def _close_if_unused(self) -> None:
         self._unused_timer = None

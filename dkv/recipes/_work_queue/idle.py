@@ -12,7 +12,8 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from dkv import _timers, lowlevel
+from dkv import lowlevel
+from dkv._compat import timers
 from dkv.client import Compacted, Event
 from dkv.recipes._work_queue.keys import QueueKeys
 from dkv.recipes._work_queue.taker import JobBatch, Taker, wake_time
@@ -25,8 +26,8 @@ _CLOCK_CHECK_INTERVAL_S = 60
 
 
 def time_left(deadline: float) -> float | None:
-    """Return the seconds until a time from `_timers.now`, or None if it is infinite."""
-    return None if deadline == math.inf else max(deadline - _timers.now(), 0)
+    """Return the seconds until a time from `timers.now`, or None if it is infinite."""
+    return None if deadline == math.inf else max(deadline - timers.now(), 0)
 
 
 async def take_in_turn(
@@ -41,7 +42,7 @@ async def take_in_turn(
         taker: The queue's taker.
         take: Asks it for jobs, and keeps them.
         wants_jobs: Returns whether the caller has room for another job.
-        deadline: The time from `_timers.now` at which to stop.
+        deadline: The time from `timers.now` at which to stop.
     """
     kv, keys, ttl, _policy, _clock = taker.context
     permit = None
@@ -49,7 +50,7 @@ async def take_in_turn(
         permit = await kv.lock(keys.idle_lock, ttl=ttl).acquire(time_left(deadline))
         if permit is None:
             return
-    turn_end = _timers.now() + _TURN_S
+    turn_end = timers.now() + _TURN_S
     try:
         while wants_jobs() and time_left(deadline) != 0:
             batch = await take()
@@ -58,7 +59,7 @@ async def take_in_turn(
                 if _may_hold_lock(taker)
                 else permit is None
             )
-            if not may_wait or (batch.claims and _timers.now() > turn_end):
+            if not may_wait or (batch.claims and timers.now() > turn_end):
                 return
             if wants_jobs() and not batch.has_more:
                 with suppress(Compacted):
@@ -79,14 +80,14 @@ async def _wait_for_change(taker: Taker, batch: JobBatch, deadline: float) -> No
     wake_at = batch.wake_at
     is_ahead = taker.context.clock.skew_ms > 0 and not batch.is_paused
     # This is not a time on the wall clock, whose correction would postpone it.
-    check_at = _timers.now() + _CLOCK_CHECK_INTERVAL_S
+    check_at = timers.now() + _CLOCK_CHECK_INTERVAL_S
     prefix = keys.pause if batch.is_paused else keys.all
     async with kv.watch(prefix=prefix, revision=batch.revision + 1) as watch:
         while True:
             seconds = time_left(deadline)
             if wake_at < math.inf:
                 step = (
-                    max(check_at - _timers.now(), 0)
+                    max(check_at - timers.now(), 0)
                     if is_ahead
                     else lowlevel.sleep_step(kv, wake_at)
                 )

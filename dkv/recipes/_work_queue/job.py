@@ -8,7 +8,7 @@ from functools import partial, wraps
 from typing import Any, Self
 
 from dkv import lowlevel
-from dkv._failures import is_orderly_stop
+from dkv._compat.failures import is_orderly_stop
 from dkv.client import (
     AsyncClient,
     Code,

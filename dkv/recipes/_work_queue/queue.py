@@ -7,7 +7,7 @@ from datetime import datetime
 from functools import partial
 from typing import TypeVar, overload
 
-from dkv import _timers
+from dkv._compat import timers
 from dkv.client import AsyncClient, Do, Unavailable
 from dkv.recipes._base import (
     TRANSIENT_ERRORS,
@@ -184,7 +184,7 @@ class AsyncWorkQueue(AsyncQueueAdmin):
         """
         seconds = math.inf if timeout is None else timeout
         check_seconds("timeout", seconds)
-        deadline = _timers.now() + seconds
+        deadline = timers.now() + seconds
         while claim := await self._reserve(deadline):
             if await claim.start_attempt():
                 return AsyncJob(self._kv, claim)

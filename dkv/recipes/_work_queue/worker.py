@@ -16,8 +16,9 @@ from contextvars import copy_context
 from typing import Any
 from weakref import WeakValueDictionary
 
-from dkv import _timers, lowlevel
-from dkv._failures import is_failure
+from dkv import lowlevel
+from dkv._compat import timers
+from dkv._compat.failures import is_failure
 from dkv.client import Code, Denied, DkvError, Do, Rejected
 from dkv.recipes._base import (
     TRANSIENT_ERRORS,
@@ -199,14 +200,14 @@ class AsyncWorker(AsyncBackgroundRecipe):
         lock = _isolation_locks.setdefault(asyncio.get_running_loop(), asyncio.Lock())
         async with AsyncExitStack() as stack:
             # The job may spend one timeout waiting for its turn.
-            timer = _timers.call_later(
+            timer = timers.call_later(
                 asyncio.get_running_loop(),
                 2 * _isolation_timeout(claim),
                 lambda: self._end_isolation(claim),
             )
             stack.callback(timer.cancel)
             try:
-                async with _timers.timeout(_isolation_timeout(claim)):
+                async with timers.timeout(_isolation_timeout(claim)):
                     if earlier_tasks:
                         await asyncio.wait(earlier_tasks)
                     await stack.enter_async_context(lock)
@@ -260,7 +261,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
         """Wait for the jobs in progress, and cancel those that take too long."""
         try:
             if self._jobs:
-                await _timers.wait(self._jobs, timeout=self._shutdown_timeout)
+                await timers.wait(self._jobs, timeout=self._shutdown_timeout)
         finally:
             for task, claim in self._jobs.items():
                 _cancel_once(task, claim)
@@ -269,9 +270,9 @@ class AsyncWorker(AsyncBackgroundRecipe):
             self._leases.close()
             # An exchange that is still in flight releases the jobs that it has taken.
             if self._exchange.senders:
-                await _timers.wait(self._exchange.senders, timeout=BRIEF_WAIT_S)
+                await timers.wait(self._exchange.senders, timeout=BRIEF_WAIT_S)
             if self._releases:
-                await _timers.wait(self._releases, timeout=self._kv.timeout)
+                await timers.wait(self._releases, timeout=self._kv.timeout)
 
 
 def _isolation_timeout(claim: Claim) -> float:

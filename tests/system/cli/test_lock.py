@@ -28,7 +28,7 @@ from signal import (
 
 import pytest
 
-from dkv._host.process_identity import describe_process
+from dkv._compat.process_identity import describe_process
 from dkv.client import Client
 from dkv_cli.exit_codes import Exit
 from tests.support.host.platforms import linux_only

@@ -11,7 +11,7 @@ from tests.system.client.forking import FORK_HELPER, WITHOUT_HANDLERS, Run
 
 # Calls `action` in the middle of each reset.
 DURING_RESET = """
-from dkv.client._concurrency.forks import register_fork_handler
+from dkv._compat.forks import register_fork_handler
 
 class Handler:
     def after_fork(self):

@@ -15,14 +15,12 @@ import dkv.lowlevel
 TESTS = Path(__file__).parents[2]
 RECIPES = sorted((TESTS.parent / "dkv" / "recipes").rglob("*.py"))
 _UNRELATED_TO_THE_CLIENT = (
+    "dkv._compat.",
     "dkv._errors.",
-    "dkv._failures.",
-    "dkv._host.process_identity.",
     "dkv._missing_attribute.",
     "dkv._pause.",
     "dkv._retry_log.",
     "dkv._schedule_record.",
-    "dkv._timers",
 )
 
 

@@ -1,4 +1,4 @@
-"""The library sets its timers through `dkv._timers`, because asyncio's die in a frozen test."""
+"""The library uses `dkv._compat.timers`, because asyncio's timers die in a frozen test."""
 
 import ast
 import re
@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 LIBRARY = Path(__file__).parents[3] / "dkv"
-EXEMPT_FILES = (LIBRARY / "_timers.py", LIBRARY / "celery.py")  # Beat has its own process and loop.
+# Beat has its own process and loop.
+EXEMPT_FILES = (LIBRARY / "_compat" / "timers.py", LIBRARY / "celery.py")
 # The position and keyword of each function's time argument.
 TIME_ARGUMENTS = {
     "sleep": (0, "delay"),
@@ -29,7 +30,7 @@ def is_bypass(node: ast.AST) -> bool:
         case ast.ImportFrom(module=str(module)) if module.startswith("asyncio"):
             return any(alias.name in TIME_ARGUMENTS for alias in node.names)
         case ast.Attribute(attr="call_later" | "call_at"):
-            return ast.unparse(node.value) != "_timers"
+            return ast.unparse(node.value) != "timers"
         case ast.Call(ast.Attribute(ast.Name("asyncio"), name), args) if name in TIME_ARGUMENTS:
             return has_time(name, args, node.keywords)
         # As in `partial(asyncio.sleep, 1)`.
@@ -54,7 +55,7 @@ def test_library_sets_no_timer_of_asyncio() -> None:
         for code in find_bypasses(source)
     ]
     assert sources
-    assert not bypasses, "use the functions of dkv/_timers.py"
+    assert not bypasses, "use the functions of dkv/_compat/timers.py"
 
 
 @pytest.mark.parametrize(

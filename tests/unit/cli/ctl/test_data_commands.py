@@ -10,8 +10,8 @@ from unittest.mock import patch
 
 import pytest
 
+from dkv._compat.process_identity import describe_process
 from dkv._errors import Code, request_error
-from dkv._host.process_identity import describe_process
 from dkv._host.text import escape
 from dkv._limits import DEFAULT_LIST_LIMIT, MAX_KEY_BYTES
 from dkv._protocol.status import NodeStatus, StateMachineStatus

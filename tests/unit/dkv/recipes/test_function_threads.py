@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from dkv._compat.gevent import SharedEvent
 from dkv.client import Client
-from dkv.client._concurrency.gevent_compat import SharedEvent
 from dkv.recipes import Cache, LeaderTask, ScheduledTask, WorkQueue
 from dkv.testing import MemoryCluster
 from tests.support.client.falsy_error import FalsyError

@@ -7,7 +7,7 @@ from queue import SimpleQueue
 
 import pytest
 
-from dkv._host.process_identity import describe_process
+from dkv._compat.process_identity import describe_process
 from dkv.client import Client, Code, Do, Invalid, Uncertain
 from dkv.recipes import Job, WorkQueue
 from dkv.testing import MemoryCluster

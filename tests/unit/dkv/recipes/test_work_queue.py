@@ -11,7 +11,7 @@ from unittest.mock import create_autospec, patch
 
 import pytest
 
-from dkv._host.process_identity import describe_process
+from dkv._compat.process_identity import describe_process
 from dkv.client import (
     AsyncClient,
     AsyncPermit,

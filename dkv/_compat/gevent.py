@@ -23,9 +23,9 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from dkv._compat.process_identity import current_process
 from dkv._host.clock import monotonic_s
 from dkv._host.polling import MAX_SLEEP_S, MIN_SLEEP_S, POLL_FUNCTION
-from dkv._host.process_identity import current_process
 
 
 def _gevent() -> Any:

@@ -10,9 +10,9 @@ import weakref
 from _thread import RLock
 from typing import Protocol
 
+from dkv._compat.process_identity import ProcessIdentity, current_process
 from dkv._errors import Code, Rejected
 from dkv._host.platforms import call_after_fork, defer_signals
-from dkv._host.process_identity import ProcessIdentity, current_process
 
 _INTERRUPTED_RESET = (
     "cannot use a dkv client in a signal handler or finaliser that has interrupted its reset after "
