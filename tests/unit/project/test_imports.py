@@ -17,6 +17,7 @@ RECIPES = sorted((TESTS.parent / "dkv" / "recipes").rglob("*.py"))
 _UNRELATED_TO_THE_CLIENT = (
     "dkv._compat.",
     "dkv._errors.",
+    "dkv._limits.",
     "dkv._missing_attribute.",
     "dkv._pause.",
     "dkv._retry_log.",
