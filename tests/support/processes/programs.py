@@ -74,7 +74,7 @@ def signal_when_blocked(signum):
     return thread
 def find_waiting_frame():
     frame = sys._current_frames()[threading.main_thread().ident]
-    while frame and not frame.f_globals["__name__"].startswith("dkv.client."):
+    while frame and not frame.f_globals["__name__"].startswith(("dkv.client.", "dkv._compat.")):
         frame = frame.f_back
     return frame if frame and frame.f_code.co_name in ("_poll_sockets", "sleep") else None
 def outcome(call, *args, **options):
