@@ -1,9 +1,13 @@
 """Runs a node with sample data to record golden files, and reads the same data back."""
 
+import gzip
+import json
 import tarfile
 import tempfile
+from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -35,12 +39,12 @@ LEASE_TTL_MS = 86_400_000
 
 
 def record_node(scratch: Path, directory: Path) -> dict[str, Any]:
-    """Run a node in `scratch`, and save its data directory, backup and export in `directory`.
+    """Run a node in `scratch`, and save its data directory, backups and export in `directory`.
 
     Returns:
         The contents that later releases must find in these files.
     """
-    with Cluster(scratch, size=1, secure=False) as cluster:
+    with Cluster(scratch, size=1, secure=False, etcd="http") as cluster:
         cluster.start()
         cluster.wait_serving()
         with cluster.client() as kv:
@@ -55,10 +59,19 @@ def record_node(scratch: Path, directory: Path) -> dict[str, Any]:
             expected |= read_contents(kv)
         run_dkvctl(cluster, "snapshot", "save", str(directory / "backup.dkv"))
         run_dkvctl(cluster, "export", str(directory / "export.jsonl"))
+        _save_etcd_snapshot(cluster, directory / "etcd_snapshot.db.gz")
         assert cluster.stop() == {"n1": 0}
     expected["directory"] = inspect_directory(cluster.data_dir("n1"))
     _archive_directory(cluster.data_dir("n1"), directory / "directory.tar.gz")
     return expected
+
+
+def _save_etcd_snapshot(cluster: Cluster, file: Path) -> None:
+    cluster.etcd.wait_healthy("n1")
+    with closing(HTTPConnection(cluster.etcd.address(), timeout=WAIT_TIMEOUT_S)) as connection:
+        connection.request("POST", "/v3/maintenance/snapshot", "{}")
+        parts = [b64decode(json.loads(line)["result"]["blob"]) for line in connection.getresponse()]
+    file.write_bytes(gzip.compress(b"".join(parts)))
 
 
 def _write_keys(kv: Client) -> None:

@@ -1,10 +1,12 @@
-"""Records what commands and recipes store: credentials, a queue and the records of schedules.
+"""Records what commands and recipes store: credentials, queues, schedules and locks.
 
     python -P tests/storage/golden/sample_user_files.py DIRECTORY PART...
 
-It uses only the commands and the public API, so that `PYTHONPATH` can select an earlier release.
+Except in `beat`, it uses only the commands and the public API, so that `PYTHONPATH` can select an
+earlier release.
 """
 
+import gzip
 import json
 import os
 import socket
@@ -12,10 +14,14 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from dkv import Client, __version__, recipes
 
@@ -23,6 +29,8 @@ PASSPHRASE = "sample passphrase"
 LONGEST = "--days=3650"
 ENDPOINT = "n1.example:3000"
 DAY_S = 86_400
+DUE = datetime(2100, 1, 1, tzinfo=UTC)
+IMPORTED_JOBS = 258  # An import's progress has fingerprints of 256 jobs, and a range for the rest.
 
 
 def dkvctl(*arguments: str, stdin: str = "") -> None:
@@ -58,16 +66,26 @@ def record_credentials(output: Path) -> None:
     archive(output / "credentials.tar.gz", "certs", "config", "web.dkvkey")
 
 
+def record_rotation(output: Path) -> None:
+    """Record a CA's directory after the first step of a rotation."""
+    dkvctl("certs", "init", LONGEST)
+    dkvctl("certs", "cluster", "n1", LONGEST)
+    dkvctl("certs", "rotate", "start", "--force")
+    archive(output / "rotation.tar.gz", "certs")
+
+
 def record_queue(output: Path) -> None:
     """Record a data directory with one job in each state, and the ids of those jobs."""
     ids = {}
+    # A delay must outlast the sample. In dkv 1, it is a lease's TTL, which starts with the node.
+    delay_s = DAY_S if __version__.startswith("1.") else 10_000 * DAY_S
     with node("--insecure") as endpoint, connect(endpoint) as kv:
-        queue = recipes.WorkQueue(kv, "emails", max_attempts=2, max_retry_delay=DAY_S)
+        queue = recipes.WorkQueue(kv, "emails", max_attempts=2, max_retry_delay=delay_s)
         ids["dead"] = queue.put("dead")
         for _ in range(2):
             queue.claim().retry(0)
         ids["delayed"] = queue.put("delayed")
-        queue.claim().retry(DAY_S)
+        queue.claim().retry(delay_s)
         ids["interrupted"] = queue.put("interrupted")
         ids["retried"] = queue.put("retried")
         crash = (
@@ -78,10 +96,58 @@ def record_queue(output: Path) -> None:
         )
         subprocess.run([sys.executable, "-c", crash], check=True)
         ids["waiting"] = queue.put("waiting")
-        wait_for(lambda: len(list(kv.list("emails/.claims/"))) <= 1)
+        claim = f"emails/.claims/{ids['interrupted']}"
+        wait_for(lambda: not ((item := kv.get(claim)) and item.lease))
     os.chdir("data")
     archive(output / "queue.tar.gz", "log.db", "state.db", "watermark")
     (output / "queue.json").write_text(json.dumps(ids, indent=1) + "\n")
+
+
+def record_queue_options(output: Path) -> None:
+    """Record a paused queue with each kind of job and dead letter, and a resumed one."""
+    with node("--insecure") as endpoint, connect(endpoint) as kv:
+        for value, name in (("dead", None), ("dead elsewhere", "graveyard")):
+            queue = recipes.WorkQueue(kv, "emails", max_attempts=1, dead_letter_queue=name)
+            queue.put(value)
+            with suppress(KeyError), queue.claim():
+                raise KeyError
+        wait_for(lambda: kv.count("emails/.dead-letters/") and kv.count("graveyard/.reasons/"))
+        queue = recipes.WorkQueue(kv, "emails")
+        queue.put("crashing")
+        for _ in range(3):
+            crash = (
+                "import os; from dkv import Client; from dkv.recipes import WorkQueue\n"
+                f"kv = Client({endpoint!r}, insecure=True)\n"
+                "job = WorkQueue(kv, 'emails', ttl=2).claim(); os._exit(0)"
+            )
+            subprocess.run([sys.executable, "-c", crash], check=True)
+        wait_for(lambda: queue.status().running == 0)
+        queue.put("unique", unique="first name")
+        queue.put("delayed", at=DUE)
+        queue.put("delayed and unique", at=DUE, unique="second name")
+        queue.pause()
+        queue = recipes.WorkQueue(kv, "resumed")
+        queue.put("running")
+        queue.pause()
+        queue.resume()
+        with queue.claim():
+            save_keys(kv, output / "queue_options.json")
+
+
+def record_import(output: Path) -> None:
+    """Record the export of a queue, and what its import leaves once the jobs are gone."""
+    with node("--insecure") as endpoint, connect(endpoint) as kv:
+        queue = recipes.WorkQueue(kv, "emails")
+        for _ in range(IMPORTED_JOBS):
+            queue.put("")
+        queue.put("unique", unique="name")
+        queue.put("delayed", at=DUE)
+        dkvctl("--insecure", f"--endpoint={endpoint}", "export", "queue.jsonl")
+        kv.delete_prefix("emails/")
+        dkvctl("--insecure", f"--endpoint={endpoint}", "import", "queue.jsonl")
+        queue.cancel_many(*(job.id for job in queue.list(limit=1_000)))
+        save_keys(kv, output / "import_progress.json")
+    (output / "queue_export.jsonl.gz").write_bytes(gzip.compress(Path("queue.jsonl").read_bytes()))
 
 
 def record_schedules(output: Path) -> None:
@@ -117,6 +183,98 @@ def record_schedule_controls(output: Path) -> None:
         recipes.ScheduleControl(kv, "jobs/resumed").resume()
         keys = {item.key.decode(): item.text for item in kv.list("jobs/")}
     (output / "schedule_controls.json").write_text(json.dumps(keys, indent=1) + "\n")
+
+
+def record_schedule_work(output: Path) -> None:
+    """Record a request that waits for a replica, and a run in progress after a failed one."""
+    is_running = threading.Event()
+    is_saved = threading.Event()
+    runs = []
+
+    def fail_then_wait(run: object) -> None:
+        runs.append(run)
+        if len(runs) == 1:
+            raise KeyError
+        is_running.set()
+        is_saved.wait()
+
+    with node("--insecure") as endpoint, connect(endpoint) as kv:
+        with recipes.ScheduledTask(kv, "jobs/requested", bool, cron="0 0 29 2 *"):
+            pass
+        request = threading.Thread(target=recipes.ScheduleControl(kv, "jobs/requested").run)
+        request.start()
+        with recipes.ScheduledTask(kv, "jobs/running", fail_then_wait, every=1):
+            is_running.wait()
+            wait_for(lambda: kv.count("jobs/requested/.control/request-") == 1)
+            save_keys(kv, output / "schedule_work.json")
+            is_saved.set()
+        with recipes.ScheduledTask(kv, "jobs/requested", bool, cron="0 0 29 2 *"):
+            request.join()
+
+
+def record_beat(output: Path) -> None:
+    """Record the keys of Celery beat, after a restart without one of its two entries."""
+    with node("--insecure") as endpoint, connect(endpoint) as kv:
+        with beat(kv, "kept", "removed"):
+            wait_for(lambda: all(map(kv.get, ("shop/kept", "shop/removed", "shop/.beat-entries"))))
+        with beat(kv, "kept"):
+            wait_for(lambda: "removed" in kv.get("shop/.beat-entries").json()["removed"])
+        save_keys(kv, output / "beat.json")
+
+
+@contextmanager
+def beat(kv: Client, *names: str) -> Iterator[list[str]]:
+    """Run daily entries as `dkv.celery` does, but without Celery. Yield the names that it sends."""
+    from dkv import lowlevel
+    from dkv.recipes._scheduled_task.entry_list import EntryList
+
+    sent: list[str] = []
+
+    async def send(name: str, _run: object) -> None:
+        sent.append(name)
+
+    background = lowlevel.background_runner(kv)
+    entry_list = EntryList(background.kv, "shop/", names)
+    tasks = [entry_list]
+    for name in names:
+        task = recipes.AsyncScheduledTask(
+            background.kv, f"shop/{name}", partial(send, name), cron="0 2 * * *"
+        )
+        task._omit_absent_runs(entry_list.entries[name])
+        tasks.append(task)
+    with ExitStack() as stack:
+        for task in tasks:
+            background.run(partial(task.start, wait=False))
+            stack.callback(background.run, task.close)
+        yield sent
+
+
+def record_holders(output: Path) -> None:
+    """Record the keys of a held lock of each kind, of a leader, and of a registration."""
+    with node("--insecure") as endpoint, connect(endpoint) as kv, ExitStack() as stack:
+        for lock in locks(kv).values():
+            stack.enter_context(lock)
+        stack.enter_context(kv.election("election").campaign("leader"))
+        stack.enter_context(recipes.Registration(kv, "service", "address"))
+        save_keys(kv, output / "holders.json")
+
+
+def locks(kv: Client) -> dict[str, Any]:
+    return {
+        "lock": kv.lock("lock"),
+        "semaphore": recipes.Semaphore(kv, "semaphore", 1),
+        "read": recipes.ReadWriteLock(kv, "read").read(),
+        "write": recipes.ReadWriteLock(kv, "write").write(),
+    }
+
+
+def save_keys(kv: Client, file: Path) -> None:
+    """Save all keys in the order of their creation, and the ids of their leases."""
+    items = sorted(kv.list(""), key=lambda item: item.create_revision)
+    here = os.path.dirname(__file__)  # A dead letter's reason names this file.
+    keys = {item.key.decode(): item.text.replace(here, "/sample") for item in items}
+    leases = {item.key.decode(): item.lease for item in items if item.lease}
+    file.write_text(json.dumps({"keys": keys, "leases": leases}, indent=1) + "\n")
 
 
 @contextmanager
@@ -159,9 +317,15 @@ def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 PARTS = {
     "credentials": record_credentials,
+    "rotation": record_rotation,
     "queue": record_queue,
+    "queue_options": record_queue_options,
+    "import": record_import,
     "schedules": record_schedules,
     "schedule_controls": record_schedule_controls,
+    "schedule_work": record_schedule_work,
+    "beat": record_beat,
+    "holders": record_holders,
 }
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ docstring describes the files.
 "exchanges" lists operations together with their recorded results.
 """
 
+import gzip
 import json
 import re
 import shutil
@@ -193,6 +194,24 @@ def test_backup_and_export_restore_the_same_keys(release: Path, tmp_path: Path) 
             for key in chain(*nonempty_leases.values()):  # An export omits leased keys.
                 restored.pop(key, None)
             assert {item.key: item.value for item in kv.list()} == restored
+
+
+@pytest.mark.ci
+@for_each_release_with("etcd_snapshot.db.gz")
+def test_snapshot_in_etcds_format_keeps_what_etcd_lacks(release: Path, tmp_path: Path) -> None:
+    expected = json.loads((release / "expected.json").read_text())
+    file = tmp_path / "snapshot.db"
+    file.write_bytes(gzip.decompress((release / "etcd_snapshot.db.gz").read_bytes()))
+    with Cluster(tmp_path, size=1, secure=False) as cluster:
+        restore(cluster, str(file), "--keep-revision")
+        cluster.start()
+        with cluster.client() as kv:
+            actual = sample_node.read_contents(kv)
+        for name in ("keys", "read", "at_compact_revision"):
+            assert contains(actual[name], expected[name])
+        lease = sample_node.LEASE_WITH_KEYS
+        assert sample_node.read_leases(cluster) == {lease: sample_node.LEASES[lease]}
+        check_access_rules(cluster, release)
 
 
 def find_message_type(record: dict[str, Any]) -> Any:

@@ -1,25 +1,41 @@
-"""The credentials, queues and schedules that earlier releases have stored open, whole."""
+"""The credentials, queues, schedules and locks that earlier releases have stored open, whole."""
 
+import gzip
 import json
 import tarfile
-from datetime import datetime
+import time
+from datetime import UTC, datetime
 
 import msgspec
 import pytest
 
+from dkv._protocol import ops
 from dkv._security.identity import load_identity
+from dkv._security.trust_file import load_trust
 from dkv.client._config.bundle import load_bundle
 from dkv.client._config.contexts import Context, all_contexts
-from dkv.recipes import ScheduledTask, WorkQueue
+from dkv.recipes import Discovery, ReadWriteLock, ScheduledTask, WorkQueue
+from dkv.recipes._scheduled_task.entry_list import _Listing
 from dkv.testing import MemoryCluster
+from dkv_cli.exit_codes import Exit
 from dkv_services.admin.scheduled_jobs import list_jobs
 from dkv_services.certs.directory import CertificateDirectory
+from dkv_services.certs.rotation import rotate
 from dkv_services.certs.x509_files import X509Issuer
 from tests.storage.golden import sample_node
-from tests.storage.golden.sample_user_files import ENDPOINT, PASSPHRASE
+from tests.storage.golden.sample_user_files import (
+    DAY_S,
+    DUE,
+    ENDPOINT,
+    IMPORTED_JOBS,
+    PASSPHRASE,
+    beat,
+    locks,
+)
+from tests.support.client.memory_ctl import Ctl
 from tests.support.compatibility.releases import RELEASES
 from tests.support.processes.cluster import Cluster
-from tests.support.waiting import wait_until
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
 def samples(name):
@@ -41,6 +57,24 @@ def credentials(sample, tmp_path):
             path.write_bytes(tar.extractfile(member).read())
             path.chmod(member.mode)
     return tmp_path
+
+
+@pytest.fixture
+def memory():
+    with MemoryCluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def kv(sample, memory):
+    """A client of a cluster that has the keys from `save_keys`."""
+    kv = memory.client(timeout=WAIT_TIMEOUT_S)
+    saved = json.loads(sample.read_text())
+    for lease in set(saved["leases"].values()):
+        kv.execute(ops.LeaseGrant(lease, DAY_S * 1000))
+    for key, value in saved["keys"].items():
+        kv.put(key, value, lease=saved["leases"].get(key))
+    return kv
 
 
 @pytest.mark.ci
@@ -70,6 +104,22 @@ def test_ca_directory_is_complete_and_still_signs(credentials):
         files = (certs / f"{name}.cert", certs / f"{name}.key", certs / "trust")
         identity = load_identity(*files, now_s, roles=(role,), passphrase=PASSPHRASE)
         assert identity.certificate.name == name
+
+
+@samples("rotation.tar.gz")
+def test_rotation_of_the_ca_continues(credentials):
+    certs = credentials / "certs"
+    old = load_identity(certs / "admin.cert", certs / "admin.key", certs / "trust", None)
+    now_s = old.certificate.not_before + DAY_S
+    announced = (certs / "n1.key.next").read_bytes()
+    for step in ("clients", "nodes", "finish"):
+        with CertificateDirectory(certs, now_s * 1000, lambda _path: "") as ca:
+            assert list(rotate(ca, step, {}, lambda _path: ""))
+    assert (certs / "n1.key").read_bytes() == announced
+    assert len(load_trust(certs / "trust").authorities) == 1
+    for name, role in {"n1": "node", "server": "server", "admin": "admin"}.items():
+        files = (certs / f"{name}.cert", certs / f"{name}.key", certs / "trust")
+        assert load_identity(*files, now_s, roles=(role,)).certificate.name == name
 
 
 @samples("credentials.tar.gz")
@@ -113,10 +163,85 @@ def test_jobs_keep_their_order_ids_and_failures(sample, tmp_path):
                 ("waiting", 1, False),
             ]
             assert queue.count() == 1
-            for lease in list(kv.leases()):  # This ends the delay.
-                kv.lease_revoke(lease)
-            assert drain(WorkQueue(kv, "emails")) == [("delayed", 2, False)]
+            [delayed] = queue.list("delayed")
+            assert (delayed.id, delayed.attempts) == (ids["delayed"], 1)
+            if sample.parent.name.startswith("1."):  # There, the delay is a lease.
+                for lease in list(kv.leases()):
+                    kv.lease_revoke(lease)
+                assert drain(WorkQueue(kv, "emails")) == [("delayed", 2, False)]
             assert drain(queue.dead_letters) == [("dead", 1, False)]
+
+
+@samples("queue_options.json")
+def test_queue_stays_paused_until_it_is_resumed(kv):
+    queue = WorkQueue(kv, "emails")
+    assert queue.status().pause.until is None
+    assert queue.claim(timeout=0) is None
+    assert queue.resume()
+    with queue.claim(timeout=0) as job:
+        # Of its three interruptions, only the last counts as a failure.
+        assert (job.text, job.attempt, job.interrupted) == ("crashing", 2, True)
+
+
+@samples("queue_options.json")
+def test_ended_pause_and_running_job_are_recognized(kv):
+    queue = WorkQueue(kv, "resumed")
+    [running] = queue.list()
+    assert (running.state, "(pid " in running.host) == ("running", True)
+    queue.put("next")
+    with queue.claim(timeout=0) as job:
+        assert job.text == "next"
+
+
+@samples("queue_options.json")
+def test_unique_and_delayed_jobs_keep_their_names_and_times(kv):
+    queue = WorkQueue(kv, "emails")
+    jobs = {job.value: job for job in queue.list(values=True)}
+    assert [(value, job.state) for value, job in jobs.items()] == [
+        (b"crashing", "waiting"),
+        (b"unique", "waiting"),
+        (b"delayed", "delayed"),
+        (b"delayed and unique", "delayed"),
+    ]
+    assert jobs[b"delayed"].time == jobs[b"delayed and unique"].time == DUE
+    for name, value in {"first name": b"unique", "second name": b"delayed and unique"}.items():
+        assert queue.put("again", unique=name) == jobs[value].id
+        assert queue.cancel(jobs[value].id)
+        assert queue.put("again", unique=name) != jobs[value].id
+
+
+@samples("queue_options.json")
+def test_dead_letters_keep_their_queue_and_reason(kv):
+    queue = WorkQueue(kv, "emails")
+    letters = queue.list("dead", values=True)
+    assert sorted(letter.value for letter in letters) == [b"dead", b"dead elsewhere"]
+    for letter in letters:
+        assert (letter.attempts, letter.error, letter.is_unmarked) == (1, "KeyError", False)
+        assert letter.location.endswith(" in record_queue_options")
+        assert "(pid " in letter.host
+    queue.retry(all=True)
+    assert {letter.id for letter in letters} <= {job.id for job in queue.list("waiting")}
+
+
+@samples("import_progress.json")
+def test_import_remembers_the_jobs_that_it_has_added(sample, memory, kv, tmp_path):
+    def run_import(content, code=Exit.OK):
+        (tmp_path / "input").write_bytes(content)
+        return Ctl(memory).run(f"import {tmp_path / 'input'}", code).stderr
+
+    queue = WorkQueue(kv, "emails")
+    export = gzip.decompress(sample.with_name("queue_export.jsonl.gz").read_bytes())
+    jobs = [line for line in export.splitlines(keepends=True) if b"/.jobs/" in line]
+    run_import(export)
+    # Out of order, the first jobs are known by their fingerprints, and the last are in doubt.
+    run_import(b"".join(jobs[1:10]))
+    assert "--doubtful-jobs" in run_import(jobs[-1], Exit.FAILED)
+    run_import(b"".join(jobs))  # Another source, whose jobs are known by their digest.
+    assert queue.count() == 0
+    kv.delete_prefix("emails/.imports/")
+    run_import(export)
+    status = queue.status()
+    assert (status.waiting, status.delayed) == (IMPORTED_JOBS + 1, 1)
 
 
 @samples("schedules.json")
@@ -164,3 +289,46 @@ def test_pauses_and_triggered_runs_are_read_whole(sample):
     assert timed.active_pause(resumed.last_pause.until)
     assert (timed.outcome, timed.latest_attempt.requested_by) == ("succeeded", "insecure")
     assert msgspec.to_builtins(timed.record) == json.loads(keys["jobs/timed"])
+
+
+@samples("schedule_work.json")
+def test_replica_takes_up_a_waiting_request(kv):
+    [request] = kv.list("jobs/requested/.control/request-")
+    with ScheduledTask(kv, "jobs/requested", bool, cron="0 0 29 2 *"):
+        claim = wait_until(lambda: kv.get(request.key).value, "the request's claim")
+    assert json.loads(claim)["requested_by"] == "insecure"
+
+
+@samples("schedule_work.json")
+def test_unfinished_run_keeps_the_failure_before_it(kv):
+    [job] = list_jobs(kv, b"jobs/running")
+    assert job.record.running_attempt.due > job.record.previous_failure.due
+    assert job.record.previous_failure.error == "KeyError"
+    assert msgspec.to_builtins(job.record) == kv.get("jobs/running").json()
+
+
+@samples("beat.json")
+def test_beat_makes_up_only_the_entry_that_it_had_kept(memory, kv):
+    item = kv.get("shop/.beat-entries")
+    assert msgspec.to_builtins(msgspec.json.decode(item.value, type=_Listing)) == item.json()
+    # Go to a noon at which both entries have missed a run, and the next one is far away.
+    earliest_s = max(time.time(), item.json()["written_at"]) + DAY_S
+    memory.advance(earliest_s + (DAY_S / 2 - earliest_s) % DAY_S - time.time())
+    with beat(kv, "kept", "removed") as sent:
+        wait_until(lambda: sent, "the missed run")
+        wait_until(lambda: "removed" in kv.get(item.key).json()["entries"], "the entry's return")
+    assert sent == ["kept"]
+    returned = kv.get("shop/removed").json()
+    assert datetime.fromisoformat(returned["since"]) > datetime.fromtimestamp(
+        earliest_s - DAY_S, UTC
+    )
+
+
+@samples("holders.json")
+def test_holders_still_exclude_others_and_are_found(kv):
+    assert [name for name, lock in locks(kv).items() if lock.acquire(timeout=0)] == ["read"]
+    assert ReadWriteLock(kv, "read").write().acquire(timeout=0) is None
+    assert ReadWriteLock(kv, "write").read().acquire(timeout=0) is None
+    assert kv.election("election").leader().value == b"leader"
+    with Discovery(kv, "service", decode=bytes.decode) as discovery:
+        assert discovery.instances == ["address"]

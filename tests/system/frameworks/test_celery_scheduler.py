@@ -69,9 +69,7 @@ def wait_for_record(kv: Client, name: str, text: str = "") -> Any:
     return wait_until(lambda: (item := kv.get(name)) and text in item.text and item.json(), name)
 
 
-def test_schedules_are_recorded_as_by_the_example_of_1_1(
-    start_beat: StartBeat, kv: Client, crontab: Any
-) -> None:
+def test_schedules_keep_their_stored_form(start_beat: StartBeat, kv: Client, crontab: Any) -> None:
     schedules = {
         "every 130s": 130,
         "0,20,40 7 * * 0,1,6 (Europe/Berlin)": crontab("*/20", 7, day_of_week="sat-mon"),
