@@ -22,7 +22,7 @@ def test_shrinking_keeps_exactly_the_steps_that_fail() -> None:
 
     def fails(steps: object) -> bool:
         attempts.append(steps)
-        return {17, 40, 41} <= set(steps)  # type: ignore[call-overload]
+        return {17, 40, 41} <= set(steps)
 
     assert shrink(range(100), fails) == (17, 40, 41)
     assert len(attempts) < 200

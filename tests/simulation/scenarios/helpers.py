@@ -40,7 +40,7 @@ def check_convergence(world: World) -> None:
 def is_purged(world: World) -> bool:
     """Return whether all running nodes have durably deleted all compacted versions."""
     return all(
-        node.disk.meta.purged_id == node.state.compacted_id  # type: ignore[union-attr]
+        node.disk.meta.purged_id == node.state.compacted_id
         for node in world.nodes.values()
         if node.actors is not None
     )

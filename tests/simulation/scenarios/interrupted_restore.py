@@ -78,7 +78,7 @@ class InterruptedRestore:
             world.nodes[name].sync_us = (200, self._rng.choice((3, 30)) * MS)
         world.reset_history()
         if self._disaster != "none":
-            world.invariants = _NoInvariants()  # type: ignore[assignment]
+            world.invariants = _NoInvariants()
 
     def _restore(self, name: str) -> None:
         data, items = self._rng.choice(self._backups)

@@ -46,7 +46,7 @@ def forge_introduction(
     compromised_node = world.nodes[source]
     # A node's own `_peer_filter` authenticates incoming frames and builds outgoing envelopes. It is
     # unrelated to `world.peer_filter`.
-    envelope = compromised_node.actors.consensus._peer_filter.make_envelope(Peer(receiver, 0, 0))  # type: ignore[union-attr]
+    envelope = compromised_node.actors.consensus._peer_filter.make_envelope(Peer(receiver, 0, 0))
     return FromPeer(compromised_node.key, encode_frame(envelope, [Hello(2**40, members)]))
 
 

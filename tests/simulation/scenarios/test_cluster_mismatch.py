@@ -44,7 +44,7 @@ def test_disk_of_earlier_cluster_raises_no_term() -> None:
     for name in world.names:
         world.crash(name)
     old_disk = world.nodes["n2"].disk
-    old_disk.hard_state = old_disk.hard_state._replace(term=old_disk.hard_state.term + 50)  # type: ignore[union-attr]
+    old_disk.hard_state = old_disk.hard_state._replace(term=old_disk.hard_state.term + 50)
     for name in world.names:
         world.wipe(name)
     world.reset_history()

@@ -102,7 +102,7 @@ def test_digest_collision_neither_crashes_node_nor_changes_state() -> None:
     assert codes >= {"ok", "sequence_reused", "condition_failed", "unsupported"}
     assert len(tail.commands) > len(SINGLE_OPS) ** 2
     assert all(0 <= command.revision <= state.revision for command in tail.commands)
-    gateway = world.nodes["n1"].actors.gateway  # type: ignore[union-attr]
+    gateway = world.nodes["n1"].actors.gateway
     assert gateway.status().in_flight == 0
     assert {name for name, _code in gateway.stats.counts()} - OPERATIONS.keys() == {"unknown"}
 

@@ -236,7 +236,7 @@ def test_transitive_introductions_are_dropped_when_introducer_is_removed() -> No
         forge_introduction(world, victim, lagging, *to_introduced_members((fake_member,))),
     )
     node = world.nodes[lagging]
-    envelope = node.actors.consensus._peer_filter.make_envelope(Peer(lagging, 0, 0))  # type: ignore[union-attr]
+    envelope = node.actors.consensus._peer_filter.make_envelope(Peer(lagging, 0, 0))
     hello = Hello(
         2**41,
         tuple(to_introduced_members((fake_member, fake_member._replace(name="n00", disk_id=8)))),
@@ -275,10 +275,10 @@ def test_introduced_key_cannot_confirm_read() -> None:
             world, victim, leader, *to_introduced_members(forge_records(world, victim))
         ),
     )
-    consensus = world.nodes[other].actors.consensus  # type: ignore[union-attr]
+    consensus = world.nodes[other].actors.consensus
     envelope = consensus._peer_filter.make_envelope(Peer(leader, 0, 0))
     frame = encode_frame(envelope, [ReadIndex(1, world.nodes[leader].raft.term)])
-    peer_filter = world.nodes[leader].actors.consensus._peer_filter  # type: ignore[union-attr]
+    peer_filter = world.nodes[leader].actors.consensus._peer_filter
     _sender, messages = peer_filter.receive(fake_key(other, 9), frame)
     # A voter's ReadIndex in the current term also confirms the leader's leadership. The term must
     # be cleared if the key is only known from an introduction.
@@ -375,7 +375,7 @@ def test_introductions_are_not_forwarded() -> None:
     node = world.nodes[isolated_node]
     address_book = node.address_book
     assert "attacker" in str(address_book.peer_list(node.raft.config))
-    peer_list = node.actors.gateway._local_requests.peer_list  # type: ignore[union-attr]
+    peer_list = node.actors.gateway._local_requests.peer_list
     assert "attacker" not in str((address_book.make_introduction(node.raft.config), peer_list))
     world.heal()
     world.run_until(lambda: world.is_serving(isolated_node))
@@ -466,7 +466,7 @@ def announce_clone(world: World, original: str) -> None:
     node = world.nodes[original]
     for name in world.names:
         if name != original:
-            envelope = node.actors.consensus._peer_filter.make_envelope(Peer(name, 0, 0))  # type: ignore[union-attr]
+            envelope = node.actors.consensus._peer_filter.make_envelope(Peer(name, 0, 0))
             frame = encode_frame(
                 replace(envelope, boot_id=4711),
                 [Hello(peer_address="copy:1", client_address="copy:2")],

@@ -234,7 +234,7 @@ def read_of_a_later_term(seed: int) -> None:
     # Build the header of a frame from the reader to the old leader.
     envelope = world.nodes[reader].actors.consensus._peer_filter.make_envelope(
         Peer(old_leader, 0, 0)
-    )  # type: ignore[union-attr]
+    )
     world.blocked.discard((old_leader, reader))
     world.receive(reader, old_leader, encode_frame(envelope, [read_index]))
     world.run(5 * MS)

@@ -208,12 +208,12 @@ def test_member_of_original_cluster_cannot_disrupt_restored_cluster() -> None:
     world.nodes["n3"].disk = original_disk
     original_disk.hard_state = original_disk.hard_state._replace(
         term=original_disk.hard_state.term + 90
-    )  # type: ignore[union-attr]
+    )
     world.invariants.tampered_nodes.add("n3")
     world.start("n3")
     world.run(5 * SECOND)
     assert [world.nodes[name].raft.term for name in ("n1", "n2")] == terms
-    assert world.nodes["n1"].actors.consensus.counters.get("peer_cluster_mismatch")  # type: ignore[union-attr]
+    assert world.nodes["n1"].actors.consensus.counters.get("peer_cluster_mismatch")
     assert world.put("n1", b"k", b"v").ok
     world.crash("n3")
     world.nodes["n3"].disk = restored_disk

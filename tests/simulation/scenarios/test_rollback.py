@@ -272,7 +272,7 @@ def test_new_replaced_and_lagging_disks_are_not_mistaken_for_rollback(seed: int)
     assert not isinstance(world.call_admin(leader, "member_remove", name=wiped_node), Code)
     for name in (wiped_node, "n4"):
         assert not isinstance(world.join(name, leader), Code)
-        world.run_until(lambda name=name: name in world.voters())  # type: ignore[misc]
+        world.run_until(lambda name=name: name in world.voters())
     for name in world.names:
         world.restart(name)
         world.run_until(world.is_serving)

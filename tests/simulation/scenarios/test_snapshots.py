@@ -59,7 +59,7 @@ def count_installs(world: World, name: str) -> int:
 def start_transfer(world: World, lagging: str, chunks: int) -> None:
     """Heal the partition, and run until `chunks` chunks have arrived. Further ones are lost."""
     world.heal()
-    machine = world.nodes[lagging].actors.state_machine  # type: ignore[union-attr]
+    machine = world.nodes[lagging].actors.state_machine
     received_chunks: list[Chunk] = []
 
     def record_chunk(_name: str, _actor: object, msg: object) -> bool:
@@ -78,7 +78,7 @@ def start_transfer(world: World, lagging: str, chunks: int) -> None:
 def start_storing(world: World, lagging: str) -> None:
     """Run until a transfer has stored a chunk. The first to arrive may be out of order."""
     start_transfer(world, lagging, chunks=2)
-    receiver = world.nodes[lagging].actors.state_machine._receiver  # type: ignore[union-attr]
+    receiver = world.nodes[lagging].actors.state_machine._receiver
     world.run_until(lambda: receiver.last_id > 0)
 
 
@@ -115,7 +115,7 @@ def test_new_leader_resumes_transfer_after_sender_crash(seed: int) -> None:
     world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader, lagging = start_with_lagging_follower(world)
     start_transfer(world, lagging, 5)
-    offset = world.nodes[lagging].actors.state_machine._receiver.last_id  # type: ignore[union-attr]
+    offset = world.nodes[lagging].actors.state_machine._receiver.last_id
     world.crash(leader)
     offsets = record_chunk_offsets(world)
     world.run_until(lambda: count_installs(world, lagging) == 1)
@@ -349,7 +349,7 @@ def test_last_chunk_is_ignored_after_catching_up_from_log() -> None:
     world.run_until(lambda: bool(world.held_frames))
     _sender, _receiver, frame = world.held_frames[0]
     _envelope, (chunk,) = decode_frame(frame)
-    receiver = world.nodes[lagging].actors.state_machine._receiver  # type: ignore[union-attr]
+    receiver = world.nodes[lagging].actors.state_machine._receiver
 
     def lacks_only_last_chunk() -> bool:
         return (receiver.last_id, len(receiver.records)) == (chunk.version_id, chunk.record_offset)
@@ -473,7 +473,7 @@ def slow_down_link(
                 busy_until_us += payload_us
         world.at(busy_until_us, world.receive, sender, receiver, frame)
 
-    world.transmit = transmit_slowly  # type: ignore[method-assign]
+    world.transmit = transmit_slowly
     return payloads
 
 

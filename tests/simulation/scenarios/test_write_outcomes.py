@@ -179,7 +179,7 @@ def test_definitely_rejected_write_is_never_applied_later(seed: int) -> None:
         for paused_node in dict.fromkeys((world.leader() or "n1", world.rng.choice(world.names))):
             world.pause(paused_node)
             resume_us = world.now_us + world.rng.randint(0, 2_000) * MS
-            world.at(resume_us, lambda name=paused_node: world.resume(name))  # type: ignore[misc]
+            world.at(resume_us, lambda name=paused_node: world.resume(name))
         for step in range(12):
             key = b"%d/%d" % (round_number, step)
             ttl_ms = world.rng.choice((20, 150, 700, 2_000))

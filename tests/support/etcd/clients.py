@@ -83,7 +83,7 @@ class Stream(Iterator[MessageDict]):
         stub = client.channel.stream_stream(self._method.grpc_path)
         self._call = stub(iter(self._requests.get, None), timeout, tuple(client.metadata.items()))
         # The call is also a `grpc.Future`, which the type stubs omit.
-        self._call.add_done_callback(lambda _: self.half_close())  # type: ignore[attr-defined]
+        self._call.add_done_callback(lambda _: self.half_close())
 
     def __enter__(self) -> "Stream":
         return self

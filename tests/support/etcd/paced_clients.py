@@ -40,7 +40,7 @@ class VirtualTimeLoop(FairLoop):
     def __init__(self) -> None:
         self._now_s = 0.0
         selector = selectors.SelectSelector()
-        selector.select = self._skip  # type: ignore[method-assign]
+        selector.select = self._skip
         super().__init__(selector)
 
     def time(self) -> float:
@@ -123,7 +123,7 @@ class FakeSocket:
         self._is_reading = True
         self._is_full = False
         self.set_write_buffer_limits = self.get_extra_info = Mock(return_value=None)
-        connection.connection_made(self)  # type: ignore[arg-type]
+        connection.connection_made(self)
 
     def client_send(self, data: bytes | bytearray) -> None:
         self._input += data
@@ -170,7 +170,7 @@ class PacedPort:
     def __init__(self, memory_bytes: int) -> None:
         self.kv = FakeNode()
         settings = PortSettings("n1", "", Address("", 0), is_open=True, memory_bytes=memory_bytes)
-        self.node = NodeView(self.kv, settings)  # type: ignore[arg-type]
+        self.node = NodeView(self.kv, settings)
         dispatcher = Dispatcher(self.node)
         self.memory = dispatcher.budgets.memory
         self._clock = asyncio.get_running_loop().time

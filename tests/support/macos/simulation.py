@@ -6,7 +6,7 @@ would otherwise load extensions that only exist on macOS.
 If the file `syncs.log` exists in the virtual environment, it records how each file was synced.
 """
 
-import _signal  # type: ignore[import-not-found]
+import _signal
 import _socket
 import _sqlite3
 import ctypes
@@ -154,7 +154,7 @@ def _imitate_tcp_counters() -> None:
         return result
 
     vars(_socket).update(TCP_CONNECTION_INFO=_TCP_CONNECTION_INFO)
-    ctypes.PyDLL.getsockopt = staticmethod(getsockopt)  # type: ignore[attr-defined]
+    ctypes.PyDLL.getsockopt = staticmethod(getsockopt)
 
 
 def _imitate_open_file_limit() -> None:

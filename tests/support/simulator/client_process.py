@@ -264,9 +264,9 @@ class ClientProcess:
         nodes: tuple[str, ...] = (),
     ) -> None:
         self._world = world
-        self.loop = VirtualLoop(world)  # type: ignore[abstract]  # It does no I/O.
+        self.loop = VirtualLoop(world)  # It does no I/O.
         self.engine = SimulatedEngine(world, self.loop, name, certificate, nodes)
-        self.kv: Any = client_class._from_engine(self.engine, 5.0, LINEARIZABLE)  # type: ignore[arg-type]
+        self.kv: Any = client_class._from_engine(self.engine, 5.0, LINEARIZABLE)
         driver = self.kv._driver
         self.kv._rng = driver.rng = Random(f"leases {world.seed} {name}")
         # The real host name and process id would differ between runs of the same seed.

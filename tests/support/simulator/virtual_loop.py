@@ -170,7 +170,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             asyncio._set_running_loop(None)
 
     def _run_handle(self, handle: asyncio.Handle) -> None:
-        callback = handle._callback  # type: ignore[attr-defined]
+        callback = handle._callback
         if isinstance(getattr(callback, "__self__", None), asyncio.Task):
             self.task_steps += 1
             self.around_task_step()

@@ -179,15 +179,15 @@ class Node:
 
     @property
     def raft(self) -> Any:
-        return self.actors.consensus._raft  # type: ignore[union-attr]
+        return self.actors.consensus._raft
 
     @property
     def address_book(self) -> Any:
-        return self.actors.consensus._address_book  # type: ignore[union-attr]
+        return self.actors.consensus._address_book
 
     @property
     def state(self) -> Any:
-        return self.actors.state_machine._runner.state  # type: ignore[union-attr]
+        return self.actors.state_machine._runner.state
 
     @property
     def is_leader(self) -> bool:

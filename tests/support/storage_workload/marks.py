@@ -28,7 +28,7 @@ class LogState(NamedTuple):
         base: The index of the last entry that was trimmed.
     """
 
-    index: int  # type: ignore[assignment]
+    index: int
     checksum: bytes
     term: int
     voted_for: int
@@ -57,7 +57,7 @@ class ApplyStarted(NamedTuple):
 class StateDurable(NamedTuple):
     """The state machine has reported that state.db holds everything up to this index."""
 
-    index: int  # type: ignore[assignment]
+    index: int
 
 
 class FatalErrorRaised(NamedTuple):
@@ -104,4 +104,4 @@ def unpack(packed: bytes) -> Mark:
     if kind is ApplyStarted:
         [entries] = fields
         return ApplyStarted(tuple(Entry(*entry) for entry in entries))
-    return kind(*fields)  # type: ignore[no-any-return]
+    return kind(*fields)

@@ -157,7 +157,7 @@ def test_key_of_removed_member_is_rejected(cluster: Cluster) -> None:
         "key": certs / f"{removed_node}.key",
     }
     with (
-        NodeClient(cluster.endpoints("n1"), cacert=certs / "trust", **files) as kv,  # type: ignore[arg-type]
+        NodeClient(cluster.endpoints("n1"), cacert=certs / "trust", **files) as kv,
         pytest.raises(RequestError) as exc_info,
     ):
         # A joining node requests the cluster's settings with this operation.

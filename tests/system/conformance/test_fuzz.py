@@ -106,7 +106,7 @@ def _reject_certificate(_text: bytes, _user: str, _wall_s: int) -> None:
 def _create_admissions() -> list[Admission]:
     """Return a request parser without authentication, and one that rejects every certificate."""
     insecure = Admission(_LIMITS, None, Counters())
-    secure = Admission(_LIMITS, _reject_certificate, Counters())  # type: ignore[arg-type]
+    secure = Admission(_LIMITS, _reject_certificate, Counters())
     insecure.set_feature_level(CURRENT_RELEASE.level)
     return [insecure, secure]
 

@@ -113,7 +113,7 @@ def sample_replies() -> Iterator[tuple[str, Any]]:
     yield "serializable gets", (PROTOCOL_VERSION, (1, 2, None, 7, (None, None), 40))
     yield "one of three refused", (PROTOCOL_VERSION, (1, 0, (_CONDITION_ERROR,), 8, (7, None, 8)))
     for code, applied in ((Code.BUSY, "no"), (Code.TIMEOUT, "unknown")):
-        error = build_error(code, "", applied, "n1")  # type: ignore[arg-type]
+        error = build_error(code, "", applied, "n1")
         yield f"all refused: {code.name.lower()}", (PROTOCOL_VERSION, (1, 0, (error,), 0, ()))
     yield "to several messages", (PROTOCOL_VERSION, (3, 1, None, 9, (9,)), (2, 0, None, 8, (8, 0)))
     newer = ((b"v", 5, 5, 1, "app", 1_700_000_000_000, "novel"), {"novel": 1})

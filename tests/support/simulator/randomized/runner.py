@@ -365,7 +365,7 @@ class SeedRun:
         world = self.world
         counters = world.counters.copy()
         for name in world.running():
-            counters.update(world.nodes[name].actors.consensus.counters.as_dict())  # type: ignore[union-attr]
+            counters.update(world.nodes[name].actors.consensus.counters.as_dict())
         seconds = (world.now_us - self.started_us) / SECOND
         faults = dict(self.faults.counts)
         exits: dict[str, int] = {}

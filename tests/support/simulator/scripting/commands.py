@@ -39,7 +39,7 @@ class Interpreter:
     """Executes commands on a simulated cluster. The first command must be `create` or `seed`."""
 
     def __init__(self) -> None:
-        self.cluster: ScriptCluster = None  # type: ignore[assignment]
+        self.cluster: ScriptCluster = None
         self.seed_number = 0  # The seed of the randomized simulation to replay, if any.
         self.faults: list[Step] = []
         self._logs: dict[str, list[int]] = {}

@@ -63,7 +63,7 @@ def _difference(name: str, statement: str) -> Difference:
 
 def _rule(rules: dict[Difference, Rule], statement: str) -> Callable[[Rule], Rule]:
     def register(rule: Rule) -> Rule:
-        rules[_difference(rule.__name__, statement)] = rule  # type: ignore[attr-defined]
+        rules[_difference(rule.__name__, statement)] = rule
         return rule
 
     return register

@@ -98,7 +98,7 @@ class KvRequests:
         target = rng.randrange(5)
         field = _OPERANDS[target if self.chance(0.95) else rng.randrange(5)]
         operands = {"value": _VALUES, "lease": (-1, 0, *LEASES), "version": range(-1, 4)}
-        operand = rng.choice(operands.get(field, (0, self.revision())))  # type: ignore[arg-type]
+        operand = rng.choice(operands.get(field, (0, self.revision())))
         return self.keys(0.25) | {"target": target, "result": rng.randrange(4), field: operand}
 
     def _compare_and_swap(self) -> MessageDict:

@@ -64,7 +64,7 @@ def reopen(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[
     def close() -> None:
         for directory in directories:
             for store in directory._stores:
-                store.close(orderly=False)  # type: ignore[call-arg]
+                store.close(orderly=False)
             directory.close()
         directories.clear()
 
@@ -159,7 +159,7 @@ def test_received_state_equals_source(source: Replica, reopen: Callable[[], Node
     assert meta.snapshot_index == source.state.applied_index
     assert meta.configuration == b"config"
     keys = transfer.receiver.keys
-    state = run_to_completion(transfer.receiver.activate(meta))  # type: ignore[arg-type]
+    state = run_to_completion(transfer.receiver.activate(meta))
     assert_same_state(state, source.state)
     storage = reopen()
     assert storage.stores.staged() is None

@@ -198,7 +198,7 @@ def test_precedence_is_option_then_environment_then_context(run: Run) -> None:
     ],
 )
 def test_request_errors_map_to_exit_codes(code: Code, applied: str, exit_code: Exit) -> None:
-    error: DkvError = request_error(code, "message", applied)  # type: ignore[arg-type]
+    error: DkvError = request_error(code, "message", applied)
     assert to_command_error(error).exit_code == exit_code
 
 

@@ -75,7 +75,7 @@ def test_key_that_appears_in_an_empty_destination_is_kept(
     kv.put("from/", "mine")
     call = kv._call
 
-    def call_after_rival(request, timeout=None):  # type: ignore[no-untyped-def]
+    def call_after_rival(request, timeout=None):
         if request.op[0] == "txn":
             kv.put("to/", "rival")
         return call(request, timeout)

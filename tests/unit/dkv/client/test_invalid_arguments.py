@@ -29,7 +29,7 @@ def test_election_is_usable_after_an_invalid_campaign(
 
 def test_watch_rejects_a_prefix_of_the_wrong_type(memory: MemoryCluster) -> None:
     with pytest.raises(TypeError):
-        memory.client().watch(prefix=0)  # type: ignore[arg-type]
+        memory.client().watch(prefix=0)
 
 
 INVALID_CALLS: list[tuple[str, Callable[[Any], object]]] = [

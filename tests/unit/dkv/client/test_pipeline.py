@@ -66,7 +66,7 @@ def test_results_keep_call_order_and_include_errors() -> None:
 def test_invalid_call_raises_and_is_not_queued() -> None:
     with create_pipeline(FakeClient()) as pipeline:
         with pytest.raises(TypeError):
-            pipeline.put("a", 7)  # type: ignore[arg-type]
+            pipeline.put("a", 7)
         pipeline.put("a", "1")
     assert len(pipeline.results()) == 1
 

@@ -141,7 +141,7 @@ def test_non_backup_file_is_rejected(data: bytes) -> None:
 
 def test_malformed_access_rules_are_rejected() -> None:
     for access in (b"\xc1", pack(7), pack({"names": [1]}), "text"):
-        header = build_header(build_replica())._replace(access=access)  # type: ignore[arg-type]
+        header = build_header(build_replica())._replace(access=access)
         with pytest.raises(BackupError, match="cannot parse the backup header"):
             verify(b"".join(pack_backup(header, ())))
 

@@ -304,7 +304,7 @@ def log() -> FakeLog:
 
 def run_polls(log: FakeLog, poller: LogPoller, count: int) -> None:
     for _ in range(count):
-        asyncio.run(poller.poll_once(log))  # type: ignore[arg-type]
+        asyncio.run(poller.poll_once(log))
 
 
 def test_entry_is_counted_but_not_listed_until_applied(log: FakeLog) -> None:

@@ -20,7 +20,7 @@ _NOTICE = 2**31 - 1  # The last stream ID of a GOAWAY frame that refuses nothing
 def in_virtual_time(test: Callable[[PortServer, FakeNode], Awaitable[None]]) -> Callable[[], None]:
     async def main() -> None:
         kv = FakeNode()
-        node = NodeView(kv, PortSettings("n1", "", Address("", 0), is_open=True))  # type: ignore[arg-type]
+        node = NodeView(kv, PortSettings("n1", "", Address("", 0), is_open=True))
         await node.initialize()
         await test(PortServer([], None, Dispatcher(node)), kv)
 

@@ -106,7 +106,7 @@ def test_parts_are_bounded_and_do_not_flush_store(tmp_path: Path) -> None:
     fill(replica, 0, 3_000, size=1_000)
     store = replica.state.store
     # `_new` buffers the changes that have not been written to SQLite yet.
-    unflushed_versions = dict(store._new.versions)  # type: ignore[attr-defined]
+    unflushed_versions = dict(store._new.versions)
     assert unflushed_versions
     versions, after, metadata = replica.read("snapshot").result
     revision = metadata["revision"]
@@ -116,7 +116,7 @@ def test_parts_are_bounded_and_do_not_flush_store(tmp_path: Path) -> None:
         versions, after, _metadata = replica.read("snapshot", revision=revision, after=after).result
     assert max(sizes) < 300 * KIB
     assert len(sizes) > 8
-    assert store._new.versions == unflushed_versions  # type: ignore[attr-defined]
+    assert store._new.versions == unflushed_versions
 
 
 def test_foreign_or_lagging_replica_rejects_request() -> None:

@@ -471,7 +471,7 @@ def test_acknowledgement_with_wrong_checksum_is_ignored() -> None:
     harness = RaftHarness(1)
     harness.become_leader()
     harness.receive(N2, AppendAccepted(term=2, index=3, checksum=b"another!"))
-    assert harness.raft.role.progress["n2"].match_index == 0  # type: ignore[union-attr]
+    assert harness.raft.role.progress["n2"].match_index == 0
     assert harness.counters.get("acknowledgements_diverged") == 1
 
 
@@ -510,7 +510,7 @@ def test_acknowledgement_from_unknown_disk_id_is_ignored() -> None:
         Peer("n2", disk_id=99, boot_id=5),
         AppendAccepted(term=2, index=3, checksum=harness.raft.log.last.checksum),
     )
-    assert harness.raft.role.progress["n2"].match_index == 0  # type: ignore[union-attr]
+    assert harness.raft.role.progress["n2"].match_index == 0
 
 
 def test_leader_log_does_not_count_for_its_replacement() -> None:
@@ -548,7 +548,7 @@ def test_rejection_at_or_below_match_index_is_ignored() -> None:
     harness.receive(
         N2, AppendRejected(term=2, prev_index=3, last_index=1, hint_term=0, hint_index=1)
     )
-    progress = harness.raft.role.progress["n2"]  # type: ignore[union-attr]
+    progress = harness.raft.role.progress["n2"]
     assert (progress.match_index, progress.next_index, progress.probing) == (3, 4, False)
 
 

@@ -95,7 +95,7 @@ def test_value_that_has_turned_into_text_is_quarantined(path: Path) -> None:
 def test_a_later_write_restores_all_known_settings(path: Path, tamper: object) -> None:
     """The file was deleted or overwritten while it was in use."""
     settings, _warnings = open_local_settings(path)
-    tamper(path)  # type: ignore[operator]
+    tamper(path)
     settings.write({"extra": 1})
     settings.close()
     assert read_settings(path) == {**SETTINGS, "extra": 1}

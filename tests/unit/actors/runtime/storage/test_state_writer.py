@@ -93,7 +93,7 @@ def test_writer_error_wakes_state_machine_and_is_reraised(
 
 
 def test_unexpected_exception_propagates_unchanged(store: SqliteStateStore) -> None:
-    store.commit(META, [(RecordId(RecordKind.SESSION, 1), None)], ())  # type: ignore[list-item]
+    store.commit(META, [(RecordId(RecordKind.SESSION, 1), None)], ())
     with pytest.raises(TypeError):
         store.poll_commit(wait=True)
     store.close()

@@ -55,7 +55,7 @@ def test_response_fields_are_recorded() -> None:
 @pytest.mark.parametrize("op", ["cap", "delete"])
 def test_failed_condition_has_known_outcome(op: str) -> None:
     error = request_error(Code.CONDITION_FAILED, "", "no")
-    error.mod_revision = 6  # type: ignore[attr-defined]
+    error.mod_revision = 6
     (operation,) = record_call(op, error)
     assert (operation.ok, operation.revision, operation.is_known) == (False, 6, True)
 
