@@ -116,8 +116,8 @@ def certs() -> None:
     private key, authority.key, stays on the machine where you run these commands.
 
     The commands are safe to rerun: they keep valid certificates, create missing ones, and renew
-    those that expire within 30 days. They never overwrite a private key, except the TLS keys for
-    the etcd API.
+    those with less than 30 days and less than a third of their lifetime left. They never overwrite
+    a private key, except the TLS keys for the etcd API.
     """
 
 
@@ -410,7 +410,8 @@ def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bo
     """Renew certificates, or rotate their keys.
 
     Renews the certificates given in NAMES. By default, renews all certificates, including the CA's,
-    that have expired or expire within 30 days, unless they are revoked.
+    that have less than 30 days and less than a third of their lifetime left, unless they are
+    revoked.
 
     Private keys are reused unless they were revoked. Copy each new .cert file over the old one
     wherever it is used, and also copy `trust` if the CA was renewed. Running nodes and clients
