@@ -21,6 +21,8 @@ those of the release that introduced them.
     queue_options.json      Unique, delayed, running and crashing jobs, dead letters, and pauses.
     queue_export.jsonl.gz   The export of a queue.
     import_progress.json    What the import of that export has recorded.
+    import_refusal.json     An import of refused_job.jsonl, whose job's unique name was taken.
+    stuck_job.json          A job that could not move to its dead-letter queue.
     schedules.json          The records of scheduled tasks.
     schedule_controls.json  Their pauses, and a triggered run.
     schedule_work.json      A request that waits, and a run in progress after a failed one.

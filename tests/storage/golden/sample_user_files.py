@@ -150,6 +150,32 @@ def record_import(output: Path) -> None:
     (output / "queue_export.jsonl.gz").write_bytes(gzip.compress(Path("queue.jsonl").read_bytes()))
 
 
+def record_refusal(output: Path) -> None:
+    """Record an import that has left out a job, because another one had its unique name."""
+    with node("--insecure") as endpoint, connect(endpoint) as kv:
+        queue = recipes.WorkQueue(kv, "emails")
+        exported = queue.put("refused", unique="name")
+        dkvctl("--insecure", f"--endpoint={endpoint}", "export", "job.jsonl")
+        queue.cancel(exported)
+        queue.put("holder", unique="name")
+        with suppress(subprocess.CalledProcessError):
+            dkvctl("--insecure", f"--endpoint={endpoint}", "import", "job.jsonl")
+        save_keys(kv, output / "import_refusal.json")
+    (output / "refused_job.jsonl").write_bytes(Path("job.jsonl").read_bytes())
+
+
+def record_stuck_job(output: Path) -> None:
+    """Record a job whose worker may not write to the dead-letter queue."""
+    from dkv.testing import MemoryCluster
+
+    with MemoryCluster() as cluster:
+        worker = cluster.client(name="worker", write=["emails/"])
+        queue = recipes.WorkQueue(worker, "emails", max_attempts=1, dead_letter_queue="forbidden")
+        queue.put("stuck")
+        queue.claim().retry()
+        save_keys(cluster.client(), output / "stuck_job.json")
+
+
 def record_schedules(output: Path) -> None:
     """Record the values of tasks that have not run, have succeeded, failed, and skipped runs."""
     with node("--insecure") as endpoint, connect(endpoint) as kv:
@@ -321,6 +347,8 @@ PARTS = {
     "queue": record_queue,
     "queue_options": record_queue_options,
     "import": record_import,
+    "refusal": record_refusal,
+    "stuck_job": record_stuck_job,
     "schedules": record_schedules,
     "schedule_controls": record_schedule_controls,
     "schedule_work": record_schedule_work,

@@ -244,6 +244,24 @@ def test_import_remembers_the_jobs_that_it_has_added(sample, memory, kv, tmp_pat
     assert (status.waiting, status.delayed) == (IMPORTED_JOBS + 1, 1)
 
 
+@samples("import_refusal.json")
+def test_import_adds_a_refused_job_once_its_name_is_free(sample, memory, kv):
+    queue = WorkQueue(kv, "emails")
+    for expected in (b"holder", b"refused"):
+        [job] = queue.list(values=True)
+        assert job.value == expected
+        queue.cancel(job.id)
+        Ctl(memory).run(f"import {sample.with_name('refused_job.jsonl')}")
+    assert queue.count() == 0
+
+
+@samples("stuck_job.json")
+def test_stuck_job_is_reported(kv):
+    queue = WorkQueue(kv, "emails")
+    [job] = queue.list()
+    assert queue.status().stuck_job == job.id
+
+
 @samples("schedules.json")
 def test_records_of_schedules_are_read_whole(sample):
     records = json.loads(sample.read_text())
