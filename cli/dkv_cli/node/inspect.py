@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from dkv_actors.runtime.storage.inspection import copy_data_directory, inspect_directory
+from dkv_actors.runtime.storage.inspection import inspect_directory
 from dkv_cli.entry_point import PosixCommand
 from dkv_cli.parameter_types import DIRECTORY
 
@@ -28,8 +28,7 @@ def inspect(ctx: click.Context, directory: Path, output_format: str) -> None:
     Prints a summary of DIR and verifies it without modifying it. Exits with code 0 if a node could
     start from DIR, and otherwise with the code that the node would exit with.
     """
-    with copy_data_directory(directory) as copy:
-        report, problem = inspect_directory(copy)
+    report, problem = inspect_directory(directory)
     if output_format == "json":
         click.echo(json.dumps({**report, "problem": str(problem) if problem else None}, indent=2))
     else:

@@ -38,6 +38,8 @@ _FILE_PATTERNS = ("log.db*", "state*.db", "state*.db-wal", "watermark")
 def copy_data_directory(directory: Path, scratch: Path | None = None) -> Iterator[Path]:
     """Yield a temporary copy of a data directory, made in `scratch` or else in TMPDIR.
 
+    A `FatalError` about the copy that leaves the block is reworded to name the original.
+
     Raises:
         Misconfigured: The path is not a data directory, or root has found a link in it.
         FatalError: The directory is locked by a running node, or cannot be copied.
@@ -57,7 +59,14 @@ def copy_data_directory(directory: Path, scratch: Path | None = None) -> Iterato
                 f"cannot make a temporary copy of {directory}: {error}; check that this user can "
                 f"read all its files, and that {scratch or 'TMPDIR'} has room for them",
             ) from error
-        yield copy
+        try:
+            yield copy
+        except FatalError as error:
+            raise _name_original(error, copy, directory) from error
+
+
+def _name_original(error: FatalError, copy: Path, directory: Path) -> FatalError:
+    return FatalError(error.exit_code, str(error).replace(str(copy), str(directory)))
 
 
 def _list_data_files(directory: Path) -> list[Path]:
@@ -87,17 +96,22 @@ def _check_not_in_use(directory: Path) -> None:
 
 
 def inspect_directory(directory: Path) -> tuple[dict[str, Any], FatalError | None]:
-    """Run a node's start-up checks on a copy from `copy_data_directory`.
+    """Run a node's start-up checks on a temporary copy of a data directory.
 
     Returns:
         A JSON report of everything that could be read, and the first error, if any.
+
+    Raises:
+        Misconfigured: The path is not a data directory, or root has found a link in it.
+        FatalError: The directory is locked by a running node, or cannot be copied.
     """
     report: dict[str, Any] = {}
-    try:
-        with storage_errors(directory):
-            _fill_report(directory, SqliteLogStore(directory / "log.db"), report)
-    except FatalError as error:
-        return report, error
+    with copy_data_directory(directory) as copy:
+        try:
+            with storage_errors(copy):
+                _fill_report(copy, SqliteLogStore(copy / "log.db"), report)
+        except FatalError as error:
+            return report, _name_original(error, copy, directory)
     return report, None
 
 

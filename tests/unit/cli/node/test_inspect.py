@@ -24,5 +24,4 @@ def test_another_format_gives_the_nodes_error(tmp_path: Path, number: int, code:
         log_store.create(HardState(number, "n1", 7, False, b"", b""), ())
     result = CliRunner().invoke(inspect, [str(tmp_path)], catch_exceptions=False)
     assert result.exit_code == code
-    assert result.stdout.startswith("data directory ")
-    assert f"has format {number}" in result.stdout
+    assert result.stdout.startswith(f"data directory {tmp_path} has format {number}")
