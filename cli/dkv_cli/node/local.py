@@ -9,7 +9,9 @@ import click
 from click.core import ParameterSource
 
 from dkv._ids import check_name
-from dkv._limits import DEFAULT_VALUE_BYTES
+from dkv._limits import DEFAULT_VALUE_BYTES, RequestLimits
+from dkv_actors.core.raft.settings import RaftSettings
+from dkv_actors.runtime.settings import Settings, check_settings
 from dkv_cli.backup_options import (
     URL,
     check_target,
@@ -142,6 +144,10 @@ def local(
     check_target(to_time, to_revision)
     _check_depend_on("restore", "to_time", "to_revision", "timeline", "identity_files")
     _check_depend_on("backup", *encryption)
+    # The nodes would check these only after a restore, which cannot be repeated.
+    limits = RequestLimits(value_bytes_max)
+    raft = RaftSettings(max_feature_level=feature_level_max)
+    check_settings(Settings("n1", directory, limits=limits, raft=raft))
     console = Console(
         info=click.echo, warn=partial(click.echo, err=True), get_passphrase=prompt_passphrase
     )

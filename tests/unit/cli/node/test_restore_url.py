@@ -76,6 +76,13 @@ def test_local_rejects_options_without_effect(option: str) -> None:
     assert "requires --" in CliRunner().invoke(local, [option]).output
 
 
+@pytest.mark.parametrize("option", ["--feature-level-max", "--value-bytes-max"])
+def test_local_rejects_a_bad_limit_before_it_restores(option: str) -> None:
+    result = CliRunner().invoke(local, [f"--restore={REPOSITORY}", "--dir=new", f"{option}=5"])
+    assert f"{option} must be" in str(result.exception)
+    assert not Path("new").exists()
+
+
 def test_unattended_members_need_an_absolute_time() -> None:
     with pytest.raises(Misconfigured, match="different time at each start"):
         run("n1", *UNATTENDED, "--to-time=10m")
