@@ -214,6 +214,9 @@ def _describe_controlled_job(
 def _describe_queue(directory: Path, environment: dict[str, str]) -> Iterator[str]:
     run = partial(_run_dkvctl, directory, environment)
     run("put queue/dead-letters/.jobs/1.1x-retry-id value")
+    position = "1a2e78bd73a.1-retry-stuck"
+    run(f"put queue/.delayed/{position} value")
+    run(f"put queue/.stuck {position}")
     for command, arguments, code in (
         ("put", "value", Exit.OK),
         ("pause", "--for 1h", Exit.OK),

@@ -68,6 +68,7 @@ def _status_to_json(status: QueueStatus) -> JsonObject:
         "exists": status.exists,
         "dead_letter_queues": [to_bytes(name) for name in status.dead_letter_queues],
         "unreadable": [to_bytes(name) for name in status.unreadable],
+        "stuck_job": status.stuck_job,
     }
 
 

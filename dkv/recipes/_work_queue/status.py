@@ -31,7 +31,7 @@ class QueueStatus(Struct, frozen=True):
         dead_letter_queues: The names of the queues in which its dead letters were counted.
         unreadable: The names of further dead-letter queues, which this client may not read.
         stuck_job: The id of the latest job that a worker could not move to the dead-letter queue,
-            for as long as it waits for the next try. Otherwise it is None.
+            until it has moved, finished or been cancelled. Otherwise it is None.
     """
 
     name: str

@@ -169,6 +169,7 @@ def test_check_fails_while_a_job_cannot_become_a_dead_letter(ctl, cure):
     for _ in range(2):
         result = ctl.run("queue check q -o json", Exit.UNHEALTHY)
         assert [each["code"] for each in json.loads(result.stdout)[0]["problems"]] == ["stuck"]
+        assert json.loads(result.stdout)[0]["stuck_job"] == job_id
         assert f"job {job_id} cannot move to its dead-letter queue" in result.stderr
         ctl.cluster.advance(6)
         assert not queue.claim(timeout=0)

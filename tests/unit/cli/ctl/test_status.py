@@ -37,9 +37,7 @@ def test_cells_are_formatted_with_units() -> None:
     assert rows["state_machine"]["last_sync"] is None
 
 
-def report(
-    name: str, level: int, version: str = "2.0.0", cap: int | None = None
-) -> NodeReport:
+def report(name: str, level: int, version: str = "2.0.0", cap: int | None = None) -> NodeReport:
     status = NodeStatus(consensus=ConsensusStatus(feature_level=level, feature_level_max=cap))
     return NodeReport(name, "", status, version=version)
 
