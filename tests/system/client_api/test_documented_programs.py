@@ -48,9 +48,12 @@ def test_readme_examples(examples: ExampleRunner) -> None:
 
 
 @pytest.mark.posix("needs SIGTERM")
-def test_readme_job_finishes_its_run_on_sigterm(examples: ExampleRunner, tmp_path: Path) -> None:
-    examples.extract("../README.md")
-    examples.unused -= {"example.py", "emails.py"}
+@pytest.mark.parametrize("page", ["../README.md", "run-once.md"])
+def test_job_finishes_its_run_on_sigterm(
+    examples: ExampleRunner, tmp_path: Path, page: str
+) -> None:
+    examples.extract(page)
+    examples.unused &= {"nightly.py"}
     program = tmp_path / "nightly.py"
     text = program.read_text().replace("0 4 * * *", "* * * * * *")
     text = text.replace("cron=", "shutdown_timeout=0, seconds_first=True, cron=")
