@@ -250,7 +250,7 @@ def record_beat(output: Path) -> None:
 
 @contextmanager
 def beat(kv: Client, *names: str) -> Iterator[list[str]]:
-    """Run daily entries as `dkv.celery` does, but without Celery. Yield the names that it sends."""
+    """Run daily entries as beat does, but without Celery. Yield the names that it sends."""
     from dkv import lowlevel
     from dkv.recipes._scheduled_task.entry_list import EntryList
 

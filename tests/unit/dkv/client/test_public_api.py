@@ -35,13 +35,13 @@ from typing import assert_type
 
 from dkv import *
 from dkv import Client, LockTimeout
-from dkv import Clint
-from dkv.client import AsyncClint
+from dkv import Clint  # type: ignore[attr-defined]
+from dkv.client import AsyncClint  # type: ignore[attr-defined]
 from dkv.recipes import AsyncCache, Cache, Discovery
 from dkv.testing import *
 
 def blocking(cluster: MemoryCluster) -> None:
-    cluster.client(timeuot=1)
+    cluster.client(timeuot=1)  # type: ignore[call-arg]
     with cluster.client(timeout=1) as kv, kv.lock("l") as permit, kv.pipeline() as pipeline:
         assert_type(permit.token, int)
         assert_type(kv.get("k"), Item | None)
@@ -53,11 +53,11 @@ def blocking(cluster: MemoryCluster) -> None:
         assert_type(Cache(kv, "c/")["k"], bytes)
         assert_type(Cache(kv, "c/", decode=int).start().get("k"), int | None)
         assert_type(Discovery(kv, "web").instances, list[str])
-        kv.put("k", "v", expected=kv.put("k", "v").revision)
-        kv.watch("k", cursor=next(kv.watch("k")).cursor)
-        kv.put("k", 1)
-        kv.page("k", limit="3")
-        kv.count("k", limti=3)
+        kv.put("k", "v", expected=kv.put("k", "v").revision)  # type: ignore[attr-defined]
+        kv.watch("k", cursor=next(kv.watch("k")).cursor)  # type: ignore[attr-defined]
+        kv.put("k", 1)  # type: ignore[arg-type]
+        kv.page("k", limit="3")  # type: ignore[arg-type]
+        kv.count("k", limti=3)  # type: ignore[call-arg]
 
 async def coroutine() -> None:
     async with AsyncClient("n1:3000") as kv, kv.election("e").lead("v") as permit:
