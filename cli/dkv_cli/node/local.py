@@ -169,7 +169,8 @@ def local(
         source = RestoreSource(restore, identities, RestoreTarget(to_time, to_revision), timeline)
         with show_progress() as reporter:
             result = cluster.restore(source, reporter)
-        print_result(result, source, result.seed.names[0], directory, quota)
+        name = result.seed.names[0]
+        print_result(result, source, name, directory / name, quota)
     sys.exit(cluster.run())
 
 

@@ -239,7 +239,8 @@ class _Reader:
             return self._await_value(items, "value" in fields)
         if origin is Origin.CONSUL and fields["flags"] and not self._has_dropped_flags:
             self._has_dropped_flags = True
-            return [Remark(f"dkv does not store Consul's flags, such as those of {name}"), *items]
+            key = quote_key(str(fields["key"]))
+            return [Remark(f"dkv does not store Consul's flags, such as those of {key}"), *items]
         return items
 
     def _is_superseded(self, event: JsonObject) -> bool:

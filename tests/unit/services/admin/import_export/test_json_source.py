@@ -84,7 +84,7 @@ def test_every_layout_gives_the_same_keys(objects: list[Any]) -> None:
 
 def test_dropped_flags_are_mentioned_once() -> None:
     remark, *items = _read(_lines([{"key": key, "flags": 42, "value": "eA=="} for key in "ab"]))
-    assert remark == Remark("dkv does not store Consul's flags, such as those of line 1")
+    assert remark == Remark('dkv does not store Consul\'s flags, such as those of "a"')
     assert items == [(b"a", b"x"), (b"b", b"x")]
 
 
