@@ -129,6 +129,7 @@ def test_work_queue_continues_after_a_restore(node: Cluster, tmp_path: Path) -> 
         WorkQueue(kv, "q", max_attempts=1).claim().retry()
         with queue.claim() as old_job:
             queue.claim().retry(3_600)
+            (delayed,) = queue.list("delayed")
             assert Ctl(node, tmp_path).run("snapshot", "save", "a.dkv").code == Exit.OK
     with Cluster(tmp_path / "new") as new_cluster:
         restore_cluster(new_cluster, tmp_path / "a.dkv")
@@ -150,9 +151,9 @@ def test_work_queue_continues_after_a_restore(node: Cluster, tmp_path: Path) -> 
             finished = {finish_job(queue) for _ in range(3)}
             assert finished == {("waiting", 1, False), ("new", 1, False), ("claimed", 1, True)}
             assert queue.claim(timeout=0) is None
-            (delay,) = kv.list("q/.claims/")
-            kv.lease_revoke(delay.lease)
-            assert finish_job(queue) == ("delayed", 2, False)
+            assert queue.list("delayed") == [delayed]
+            assert (delayed.id, delayed.attempts) == (ids["delayed"], 1)
+            assert queue.cancel(delayed.id)
             assert finish_job(queue.dead_letters) == ("dead", 1, False)
             assert kv.count("q/") == 0
 
