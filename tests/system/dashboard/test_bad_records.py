@@ -66,6 +66,8 @@ def dashboard(cluster: Cluster, kv: Client) -> Iterator[Dashboard]:
 def page(browser: Browser) -> Iterator[Page]:
     with new_page(browser) as page:
         yield page
+        # A route's handler that outlives its page would raise its error in the next test.
+        page.unroute_all(behavior="wait")
 
 
 def corrupt_updates(page: Page, statement: str) -> None:
