@@ -70,6 +70,9 @@ class Fuzzer(RandomOperations):
 
     def step(self) -> None:
         self._write(self.op(WRITES))
+        if self.rng.random() < 0.1:
+            # Among other random operations, a take rarely commits, so it also gets to run alone.
+            self._write(("txn", pack(((), [self.op(("take",), depth=1)], ()))))
         self._read(self.op(READS))
         self._read(self.next_page)
         if self.rng.random() < 0.05:
