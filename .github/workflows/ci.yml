@@ -53,6 +53,22 @@ jobs:
         env:
           PYTHON: /usr/local/bin/python3 # make would otherwise use Debian's Python
 
+  minimal:
+    name: Debian with only python3 and make # what the README asks for
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    container:
+      image: debian:12
+      options: --init
+    steps:
+      - run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends ca-certificates make python3
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: make test
+
   macos:
     name: macOS, Python ${{ matrix.python }}
     runs-on: macos-15

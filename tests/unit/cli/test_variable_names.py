@@ -14,6 +14,7 @@ from dkv._host.variable_names import DKV_SETTINGS, DKVCTL_SETTINGS, check_spelli
 from dkv_cli.ctl.main import cli
 from dkv_cli.entry_point import CheckedCommand, LazyCommand
 from dkv_cli.node.main import dkv
+from tests.support.external.git import needs_git
 
 ROOT = Path(__file__).parents[3]
 
@@ -74,6 +75,7 @@ def test_variables_of_kubernetes_and_other_programs_are_harmless() -> None:
 
 
 @pytest.mark.ci
+@needs_git
 def test_every_variable_in_the_repository_is_harmless() -> None:
     """Tests and prose are left out, because they show misspellings."""
     command = ["git", "grep", "-ohE", r"DKV(CTL)?_[A-Z0-9_]*[A-Z0-9]\b", ":!tests/unit", ":!*.md"]

@@ -18,6 +18,7 @@ from dkv_cli.node.main import dkv
 from dkv_services.backup.agent.metrics import BACKUP_METRICS
 from tests.support.external.docker import COMPOSE_DIRECTORY, find_compose_command
 from tests.support.external.external_commands import MissingPrerequisiteError
+from tests.support.external.git import needs_git
 from tests.support.project.alerts import RULES
 
 COMPOSE_FILES = sorted(COMPOSE_DIRECTORY.glob("*.yaml"))
@@ -113,6 +114,8 @@ def test_failed_restore_names_the_variable_for_each_option(tmp_path: Path, statu
     assert (result.returncode, explained) == (status, expected if status else {})
 
 
+@pytest.mark.ci
+@needs_git
 @pytest.mark.parametrize(
     ("page", "directory"),
     [("docs/operations/compose.md", "compose"), ("docs/kubernetes-recovery.md", ".")],

@@ -1,7 +1,6 @@
 """`git add -A` stages no secret that dkv has written, and still stages the user's files."""
 
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -13,9 +12,10 @@ from dkv._host.output_files import open_output
 from dkv.client._config.contexts import Context
 from dkv_services.admin.contexts import save_context
 from tests.support.certificates.certs_cli import CertsCli
+from tests.support.external.git import needs_git
 from tests.support.host.platforms import linux_only
 
-pytestmark = [pytest.mark.ci, pytest.mark.skipif(not shutil.which("git"), reason="needs git")]
+pytestmark = [pytest.mark.ci, needs_git]
 
 
 def git(directory, *arguments):

@@ -11,6 +11,7 @@ from dkv_services.backup.object_store import StorageUnreachableError
 from dkv_services.backup.stores import open_destination
 from tests.support.backup.scripted_history import ScriptedHistory
 from tests.support.backup.store_contract import list_names, write_object
+from tests.support.external.git import needs_git
 
 
 def test_missing_or_empty_directory_needs_create(tmp_path: Path) -> None:
@@ -63,7 +64,7 @@ def test_old_timeline_may_be_deleted(tmp_path: Path) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+@needs_git
 def test_git_stages_only_the_files_of_the_user(tmp_path: Path) -> None:
     subprocess.run(["git", "init", "-q", str(tmp_path)], check=True)
     theirs = [f"existing/{name}" for name in (".gitignore", f"{'0' * 32}/notes", "notes")]

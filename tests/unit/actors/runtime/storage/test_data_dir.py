@@ -17,6 +17,7 @@ from dkv._errors import ExitCode, FatalError
 from dkv_actors.core.kv.store import Meta
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState
 from dkv_actors.runtime.storage.data_dir import DataDirectory
+from tests.support.external.git import needs_git
 
 DISK_ID = 7
 # A `snapshot_index` marks a completely received snapshot.
@@ -161,6 +162,8 @@ def _list_visible_to_git(checkout: Path) -> list[str]:
     return subprocess.check_output(command, cwd=checkout, text=True).splitlines()
 
 
+@pytest.mark.ci
+@needs_git
 @pytest.mark.parametrize(
     "entries",
     [None, (), ("lost+found",), ("lock", "log.db", "former", "state.3.db.damaged")],
@@ -179,6 +182,8 @@ def test_directory_ignores_itself_even_when_set_aside(
     assert _list_visible_to_git(tmp_path) == ["app.py"]
 
 
+@pytest.mark.ci
+@needs_git
 @pytest.mark.parametrize("is_written_later", [False, True])
 def test_files_of_the_user_stay_visible_to_git(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_written_later: bool
