@@ -115,7 +115,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: rust:1.91-bookworm # matches rust-version in bindings/rust/Cargo.toml
+      image: rust:1.100-bookworm # matches rust-version in bindings/rust/Cargo.toml
       options: --init
     steps:
       - uses: actions/checkout@v6

@@ -64,7 +64,7 @@ jobs:
           - part: windows
             apt: wine wine64 binutils-mingw-w64-x86-64
     container:
-      image: rust:1.91-bookworm # Debian 12, with the compiler that the Rust binding needs
+      image: rust:1.100-bookworm # Debian 12, with the compiler that the Rust binding needs
       options: --privileged --init
     steps:
       - uses: actions/checkout@v6

@@ -119,7 +119,7 @@ impl<'a> Counter<'a> {
                 return Err(format!(
                     "{}, but found {count} at revision {revision}",
                     self.describe()
-                ))
+                ));
             }
         }
         Ok(())

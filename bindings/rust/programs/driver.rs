@@ -12,7 +12,7 @@ use dkv::{
     Applied, Call, Client, Compare, Deleted, Error, Item, Keys, Lease, LockGuard, Op, OpResult,
     Outcome, Repeat, Txn, Written,
 };
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 /// The results of the `lease` and `lock` commands, kept until `release` or exit.
 #[derive(Default)]

@@ -241,7 +241,7 @@ impl Item {
             mod_revision: fields.next()?.as_u64()?,
             create_revision: fields.next()?.as_u64()?,
             version: fields.next()?.as_u64()?,
-            author: fields.next().as_ref().map(text).unwrap_or_default(),
+            author: fields.next().as_ref().map_or_default(text),
             lease: fields.nth(1).and_then(|it| it.as_u64()).unwrap_or(0),
         })
     }

@@ -5,7 +5,7 @@
 
 use std::fmt;
 use std::path::Path;
-use std::sync::mpsc::{channel, Sender};
+use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::nodes::Nodes;
 use crate::pending::{Pending, Response};
 use crate::redaction::redact;
 use crate::signals::uninterrupted;
-use crate::txn::{Outcome, Txn, DEPTH_MAX};
+use crate::txn::{DEPTH_MAX, Outcome, Txn};
 use crate::waiting::lock;
 use crate::watch::WatchBuilder;
 

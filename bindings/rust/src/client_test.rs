@@ -8,30 +8,24 @@ use super::Client;
 use crate::call::Call;
 use crate::error::Error;
 use crate::txn::{Op, Txn};
-use crate::waiting::{block, Latch};
-use crate::wire::{pack, PROTOCOL};
-
-extern "C" {
-    fn fork() -> i32;
-    fn waitpid(child: i32, status: *mut i32, options: i32) -> i32;
-    fn _exit(status: i32) -> !;
-}
+use crate::waiting::{Latch, block};
+use crate::wire::{PROTOCOL, pack};
 
 /// The thread and the sockets belong to the parent, so neither a call nor `drop` may wait for them.
 #[test]
 fn a_forked_child_rejects_calls_and_exits() {
     let kv = Client::connect_insecure(["127.0.0.1:1"]).unwrap();
     unsafe {
-        let child = fork();
+        let child = libc::fork();
         if child == 0 {
             let outcome = kv.get("k").wait();
             drop(kv);
             let is_lost =
                 matches!(outcome, Err(Error::Rejected(it)) if it.code == "connection_lost");
-            _exit(i32::from(!is_lost));
+            libc::_exit(i32::from(!is_lost));
         }
         let mut status = -1;
-        assert_eq!((waitpid(child, &mut status, 0), status), (child, 0));
+        assert_eq!((libc::waitpid(child, &mut status, 0), status), (child, 0));
     }
 }
 

@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use zmq::{Context, PollItem, Socket, SocketEvent, DONTWAIT, PAIR, POLLIN};
+use zmq::{Context, DONTWAIT, PAIR, POLLIN, PollItem, Socket, SocketEvent};
 
 use crate::credentials::{Credentials, Key};
 use crate::error::Failure;

@@ -9,8 +9,8 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use base64::engine::general_purpose::STANDARD;
 use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use crypto_secretbox::aead::Aead;
 use crypto_secretbox::{KeyInit, XSalsa20Poly1305};
 use ed25519_dalek::{Signature, VerifyingKey};
@@ -497,7 +497,12 @@ fn decrypt_key(
     let cost = argon2::Params::new(blocks, ops, 1, Some(32)).map_err(|_| CORRUPT)?;
     let argon = argon2::Argon2::new(argon2::Algorithm::Argon2id, argon2::Version::V0x13, cost);
     let mut derived = Key::default();
-    argon.hash_password_into(passphrase.as_bytes(), &salt, &mut derived).map_err(|_| CORRUPT)?;
+    argon.hash_password_into(passphrase.as_bytes(), &salt, &mut derived).map_err(|error| {
+        match error {
+            argon2::Error::OutOfMemory => "not enough memory to decrypt the private key",
+            _ => CORRUPT,
+        }
+    })?;
     let cipher = XSalsa20Poly1305::new((&derived).into());
     let plaintext = cipher.decrypt(nonce.into(), key_data);
     let plaintext = plaintext.map_err(|_| "cannot decrypt the private key: wrong passphrase")?;

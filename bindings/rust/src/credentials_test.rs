@@ -4,8 +4,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::process::Command;
 
-use base64::engine::general_purpose::STANDARD;
 use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use ed25519_dalek::{Signer, SigningKey};
 use rmpv::Value;
 
@@ -18,6 +18,14 @@ const OTHER_CA_KEY: Key = [2; 32];
 const SECRET: Key = [3; 32];
 const SERVER: Key = [4; 32];
 const FAR_FUTURE: u64 = 1 << 40;
+/// `SECRET`, encrypted by libsodium with the passphrase "sésame", two passes and 64 KiB.
+const ENCRYPTED_KEY: &str = "\
+-----BEGIN DKV SECRET KEY-----
+lgGlY3VydmUCzgABAADEEMMU0/zch1eOSOBvaw9N/mbESGeebr77JN2T9kpmHgtd
+tvq8Xdp+/4J0X27xXXsdw/swMf+tts1DAlI0LDPusjuaLnnKQZVUGTaM6gmnH7/s
+A0w+rNIpPadt+w==
+-----END DKV SECRET KEY-----
+";
 
 fn block(label: &str, bytes: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(bytes))
@@ -84,6 +92,16 @@ fn a_bundle_contains_credentials_and_optional_endpoints() {
     assert_eq!((credentials.secret_key, credentials.server_keys), (SECRET, vec![SERVER]));
     assert_eq!(credentials.certificate, client_certificate(CA_KEY, FAR_FUTURE).as_bytes());
     assert!(read(valid_bundle(), 0o600).0.unwrap().endpoints().is_empty());
+}
+
+#[test]
+fn an_encrypted_key_needs_its_passphrase() {
+    let text = client_certificate(CA_KEY, FAR_FUTURE) + ENCRYPTED_KEY + &trust();
+    let unlock = |passphrase| Credentials::read_locked_bundle(&text, passphrase);
+    assert_eq!(unlock("sésame").unwrap().secret_key, SECRET);
+    let message = unlock("sesame").err().expect("it is refused").to_string();
+    assert!(message.contains("wrong passphrase"), "{message}");
+    assert_rejected(&text, "no passphrase was provided");
 }
 
 #[test]

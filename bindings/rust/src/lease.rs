@@ -4,7 +4,7 @@
 //! TTL from when the leader receives a renewal, so the client counts from when it sent the last
 //! acknowledged renewal. It relies on only 90% of the TTL, to allow for clock drift.
 
-use std::future::{poll_fn, Future};
+use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::pending::{Pending, Response};
 use crate::retry_log::RetryLog;
 use crate::txn::{Compare, Op, OpResult, Outcome, Txn};
-use crate::waiting::{block_for, lock, Latch};
+use crate::waiting::{Latch, block_for, lock};
 
 const SAFE_TTL_FRACTION: f64 = 0.9;
 const RENEWALS_PER_TTL: u32 = 3;
@@ -385,6 +385,6 @@ fn now() -> Duration {
 /// IDs.
 fn random_id() -> Result<u64> {
     let mut bytes = [0; 8];
-    getrandom::getrandom(&mut bytes).map_err(Error::cannot_start)?;
+    getrandom::fill(&mut bytes).map_err(Error::cannot_start)?;
     Ok((u64::from_ne_bytes(bytes) >> 2).max(1))
 }

@@ -13,7 +13,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::holders::{Holder, Holders};
 use crate::lease::{Lease, LeaseState, RETRY_DELAY};
-use crate::queue::{Queue, QueueEntry, OUT_OF_QUEUE};
+use crate::queue::{OUT_OF_QUEUE, Queue, QueueEntry};
 use crate::retry_log::RetryLog;
 use crate::txn::{Compare, Op, Outcome, Txn};
 use crate::waiting::lock;

@@ -10,7 +10,7 @@ use rmpv::Value;
 
 use crate::error::{Applied, Error, Failure, Result, Retry};
 use crate::pending::{Promise, Response};
-use crate::wire::{pack, text, Reply};
+use crate::wire::{Reply, pack, text};
 
 const OPERATIONS_MAX: usize = 256;
 const BYTES_MAX: usize = 64 * 1024;

@@ -1,5 +1,7 @@
+use std::assert_matches;
+
 use super::*;
-use crate::pending::{pair, Pending};
+use crate::pending::{Pending, pair};
 
 fn message(name: &str, repeat: Repeat, deadline: Instant) -> (Message, Pending<Response>) {
     let (promise, pending) = pair(Box::new(Some));
@@ -36,7 +38,7 @@ fn a_write_is_rejected_if_no_attempt_was_applied() {
         assert!(!record_failure(&mut message, id, Applied::No, Retry::Later));
     }
     message.fail(None);
-    assert!(matches!(pending.wait(), Err(Error::Rejected(_))));
+    assert_matches!(pending.wait(), Err(Error::Rejected(_)));
 }
 
 #[test]
@@ -44,7 +46,7 @@ fn a_failed_read_is_not_described_as_possibly_applied() {
     let (mut message, pending) = message("get", Repeat::Freely, Instant::now());
     attempt(&mut message, 1);
     message.fail(Some(Failure::new("connection_lost", Retry::Same, "closed")));
-    assert!(matches!(pending.wait(), Err(Error::Rejected(it)) if it.message == "closed"));
+    assert_matches!(pending.wait(), Err(Error::Rejected(it)) if it.message == "closed");
 }
 
 #[test]
@@ -55,7 +57,7 @@ fn one_lost_response_makes_the_outcome_unknown() {
     attempt(&mut message, 2);
     assert!(record_failure(&mut message, 2, Applied::No, Retry::Never));
     message.fail(None);
-    assert!(matches!(pending.wait(), Err(Error::Unknown(_))));
+    assert_matches!(pending.wait(), Err(Error::Unknown(_)));
 }
 
 #[test]
@@ -67,7 +69,7 @@ fn an_operation_error_is_final_for_that_write_only() {
     attempt(&mut message, 2);
     let failed = Failure::new("condition_failed", Retry::Never, "");
     assert!(message.apply_reply(reply_at(1, Err(failed)), 1).is_none());
-    assert!(matches!(second.wait(), Err(Error::Rejected(_))));
+    assert_matches!(second.wait(), Err(Error::Rejected(_)));
     assert!(!message.is_settled());
     message.apply_reply(reply_at(0, Ok(7.into())), 1);
     assert!(message.is_settled());
@@ -119,7 +121,7 @@ fn an_uncertain_sessionless_write_is_not_retried() {
     attempt(&mut message, 2);
     assert!(record_failure(&mut message, 2, Applied::Unknown, Retry::Same));
     message.fail(None);
-    assert!(matches!(pending.wait(), Err(Error::Unknown(_))));
+    assert_matches!(pending.wait(), Err(Error::Unknown(_)));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rmpv::Value;
 
 use crate::call::Item;
-use crate::list::{end_of_prefix, Keys, Listing};
+use crate::list::{Keys, Listing, end_of_prefix};
 use crate::wire::{elements, pack};
 
 pub(crate) const DEPTH_MAX: usize = 16;

@@ -4,9 +4,9 @@
 //! only while the application waits for an event, so a slow consumer does not increase memory use.
 
 use std::collections::VecDeque;
-use std::future::{poll_fn, Future};
+use std::future::{Future, poll_fn};
 use std::pin::Pin;
-use std::task::{ready, Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use rmpv::Value;
@@ -18,7 +18,7 @@ use crate::list::Keys;
 use crate::pending::{Pending, Response};
 use crate::retry_log::RetryLog;
 use crate::txn::{Op, OpResult, Txn};
-use crate::waiting::{block, block_for, Latch, Listener};
+use crate::waiting::{Latch, Listener, block, block_for};
 use crate::wire::{bytes, elements};
 
 /// How long a node may hold a poll. It is randomized so that watches do not poll in lockstep.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rmpv::Value;
 
-use super::{Engine, ATTEMPT_TIMEOUT, REQUEST_BYTES_GUARANTEED};
+use super::{ATTEMPT_TIMEOUT, Engine, REQUEST_BYTES_GUARANTEED};
 use crate::connection::Authentication;
 use crate::error::{Failure, Retry};
 use crate::wire::{self, Reply};

@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use dkv::{Client, Credentials, Error};
 
-use crate::{env_var, exclusive_cluster, TIMEOUT};
+use crate::{TIMEOUT, env_var, exclusive_cluster};
 
 fn writer() -> Client {
     let credentials = Credentials::read_bundle(env_var("DKV_WRITER_BUNDLE")).unwrap();
@@ -15,7 +15,7 @@ fn writer() -> Client {
 fn assert_denied(kv: &Client, key: &str) {
     assert_eq!(kv.put(key, "v").wait().unwrap_err().code(), "denied");
     let read = kv.get(key).wait();
-    assert!(matches!(&read, Err(Error::Rejected(it)) if it.code == "denied"), "{read:?}");
+    std::assert_matches!(read, Err(Error::Rejected(it)) if it.code == "denied");
 }
 
 #[test]

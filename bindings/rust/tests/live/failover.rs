@@ -5,7 +5,7 @@ use std::thread;
 
 use dkv::{Client, Op, Txn};
 
-use crate::{admin, count, exclusive_cluster, next, TIMEOUT};
+use crate::{TIMEOUT, admin, count, exclusive_cluster, next};
 
 /// Kills the leader's process, which its supervisor then restarts.
 fn kill_the_leader(kv: &Client) {

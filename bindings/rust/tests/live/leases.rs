@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{admin, count, exclusive_cluster, TIMEOUT};
+use crate::{TIMEOUT, admin, count, exclusive_cluster};
 
 #[test]
 fn dropping_a_lease_deletes_its_keys_after_the_client_is_dropped() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use dkv::{Client, Compare, Lock, LockGuard, Txn};
 
-use crate::{count, exclusive_cluster, next, TIMEOUT};
+use crate::{TIMEOUT, count, exclusive_cluster, next};
 
 fn lock(kv: &Client, name: &str) -> Lock {
     kv.lock(name).ttl(TIMEOUT)

@@ -2,7 +2,7 @@
 
 use std::{fs, mem, ptr, thread};
 
-use crate::{admin, exclusive_cluster, next, TIMEOUT};
+use crate::{TIMEOUT, admin, exclusive_cluster, next};
 
 extern "C" fn ignore(_: libc::c_int) {}
 

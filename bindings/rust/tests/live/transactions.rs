@@ -91,6 +91,6 @@ fn a_failed_operation_aborts_the_transaction() {
     let (_guard, kv) = exclusive_cluster();
     let txn = Txn::new().then(Op::put("r/a", "1")).then(Op::put_keeping_lease("r/absent", "1"));
     let refused = kv.txn(txn).wait();
-    assert!(matches!(&refused, Err(Error::Rejected(it)) if it.txn_index == Some(1)), "{refused:?}");
+    std::assert_matches!(refused, Err(Error::Rejected(it)) if it.txn_index == Some(1));
     assert_eq!(count(&kv, "r/"), 0);
 }
