@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from dkv._errors import ExitCode, FatalError, Misconfigured
+from dkv._errors import Misconfigured
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.key_index import is_live
 from dkv_actors.core.kv.reads.backup import backup_metadata
@@ -31,7 +31,7 @@ from dkv_actors.core.log_store import HardState
 from dkv_actors.core.messages.entries import LogPosition, entry_bytes
 from dkv_actors.core.messages.messages import CHUNK_BYTES
 from dkv_actors.runtime.storage import start_checks
-from dkv_actors.runtime.storage.data_dir import open_state
+from dkv_actors.runtime.storage.data_dir import open_state, read_hard_state
 from dkv_actors.runtime.storage.errors import storage_errors
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from dkv_actors.runtime.storage.watermark import FileWatermarkStore
@@ -118,10 +118,7 @@ def _replay(directory: Path, exit_stack: ExitStack) -> tuple[Survivor, State]:
     watermark_store = FileWatermarkStore(directory / "watermark")
     exit_stack.callback(log_store.close)
     exit_stack.callback(watermark_store.close)
-    hard_state = log_store.hard_state()
-    if hard_state is None:
-        message = "the directory was never fully initialised and contains no data"
-        raise FatalError(ExitCode.STORAGE_FAULT, message)
+    hard_state = read_hard_state(directory, log_store)
     # There may be several state databases, for example after an interrupted snapshot transfer. If
     # there is none, one is created and marked with `disk_id`.
     store, others, _corrupt = open_state(directory, hard_state.disk_id)

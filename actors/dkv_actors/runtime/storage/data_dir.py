@@ -30,6 +30,7 @@ from dkv._host.file_lock import lock_file
 from dkv._host.files import exists, list_matching, sync_directory
 from dkv._host.git import GITIGNORE, exclude_matching, ignore_directory
 from dkv._host.shared_directories import check_directory, find_entry
+from dkv_actors.core.log_store import HardState
 from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.runtime.storage.disk_space import FileDiskSpace, has_free_space
 from dkv_actors.runtime.storage.file_guard import FileGuard
@@ -176,6 +177,26 @@ def open_state(
     return StateFiles(state, [store for store in stores if store is not state], corrupt)
 
 
+def read_hard_state(directory: Path, log_store: SqliteLogStore) -> HardState:
+    """Return the hard state of a stopped node's directory, or raise `FatalError` if it has none."""
+    hard_state = log_store.hard_state()
+    if hard_state is None:
+        _refuse_state_without_log(directory)
+        message = "the data directory was never fully initialised; it is safe to empty it"
+        raise FatalError(ExitCode.STORAGE_FAULT, message)
+    return hard_state
+
+
+def _refuse_state_without_log(directory: Path) -> None:
+    if list_matching(directory, "state*.db"):
+        raise FatalError(
+            ExitCode.STORAGE_FAULT,
+            f"{directory} contains state.db, but log.db is missing or empty. If log.db was "
+            "moved, put it back. Otherwise the node has lost data; replace it with `dkvctl "
+            "member replace`",
+        )
+
+
 class DataDirectory:
     """A data directory that this process has locked. Implements `Stores`.
 
@@ -255,13 +276,8 @@ class DataDirectory:
             FatalError: The file cannot be opened, or is empty although a state exists.
         """
         log_store = SqliteLogStore(self.path / "log.db", self.guard)
-        if log_store.is_new and list_matching(self.path, "state*.db"):
-            raise FatalError(
-                ExitCode.STORAGE_FAULT,
-                f"{self.path} contains state.db, but log.db is missing or empty. If log.db was "
-                "moved, put it back. Otherwise the node has lost data; replace it with `dkvctl "
-                "member replace`",
-            )
+        if log_store.is_new:
+            _refuse_state_without_log(self.path)
         self._stores.append(log_store)
         self.log = log_store
         return log_store

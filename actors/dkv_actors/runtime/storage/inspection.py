@@ -22,9 +22,8 @@ from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import run_to_completion
 from dkv_actors.core.kv.store import Store
 from dkv_actors.core.limits import StateLimits
-from dkv_actors.core.log_store import HardState
 from dkv_actors.runtime.storage import start_checks
-from dkv_actors.runtime.storage.data_dir import open_state
+from dkv_actors.runtime.storage.data_dir import open_state, read_hard_state
 from dkv_actors.runtime.storage.errors import storage_errors
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from dkv_actors.runtime.storage.watermark import FileWatermarkStore
@@ -117,7 +116,7 @@ def inspect_directory(directory: Path) -> tuple[dict[str, Any], FatalError | Non
 
 def _fill_report(directory: Path, log_store: SqliteLogStore, report: dict[str, Any]) -> None:
     """Fill in `report` step by step, raising `FatalError` at the first problem."""
-    hard_state = _read_hard_state(log_store)
+    hard_state = read_hard_state(directory, log_store)
     report |= {
         "node": hard_state.name,
         "disk_id": f"{hard_state.disk_id:016x}",
@@ -167,11 +166,3 @@ def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> dict[s
             for name, disk_id in recovered.start.config_history[-1].members
         ],
     }
-
-
-def _read_hard_state(log_store: SqliteLogStore) -> HardState:
-    hard_state = log_store.hard_state()
-    if hard_state is None:
-        message = "the data directory was never fully initialised; it is safe to empty it"
-        raise FatalError(ExitCode.STORAGE_FAULT, message)
-    return hard_state
