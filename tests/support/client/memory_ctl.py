@@ -28,8 +28,8 @@ class Ctl:
     def lines(self, line: str, code: int = 0, stdin: bytes = b"") -> list[str]:
         return self.run(line, code, stdin).stdout.splitlines()
 
-    def json(self, line: str) -> Any:
-        return json.loads(self.run(f"-o json {line}").stdout)
+    def json(self, line: str, code: int = 0) -> Any:
+        return json.loads(self.run(f"-o json {line}", code).stdout)
 
     def keys(self) -> dict[bytes, bytes | None]:
         return {item.key: item.value for item in self.kv.list("")}

@@ -181,7 +181,8 @@ def revert(
     History is preserved, so a revert can itself be reverted. With --prefix, keys that have or had a
     lease are skipped, and the rest are reverted in one revision. If they are more than 4,096 or do
     not fit into one request, it warns first, and takes several. Exits with code 4 if a key is
-    modified concurrently, or if KEY would be detached from its current lease.
+    modified concurrently, if KEY would be detached from its current lease, or if --author skips a
+    key because someone else has changed it since.
     """
     if prefix:
         refuse_bare_name(key, raw_prefix, "For one key, omit --prefix.")
@@ -282,6 +283,9 @@ def _apply_revert(
         )
         message = f"{done}, {how}; to undo this, revert to revision {result.undo_revision}"
     print_result(output_format, record, message)
+    if count := sum(skipped.reason == "changed" for skipped in plan.skipped):
+        problem = f"did not revert {format_count(count, 'key')} that others have changed since"
+        raise CommandError(f"{problem}; see `dkvctl history`", Exit.FAILED)
 
 
 def _revert_key(

@@ -80,10 +80,13 @@ def test_diff_and_revert_take_times(ctl: Ctl) -> None:
 
 def test_revert_of_an_author_lists_what_it_skips(ctl: Ctl) -> None:
     assert "nothing to revert" in ctl.run("revert --prefix c/ 1d --author nobody").stdout
-    assert "skipped c/a: changed since by alice" in ctl.run("revert c/a 1d --author bob").stderr
-    result = ctl.json("revert --prefix c/ 1d --author bob")
+    notes = ctl.run("revert c/a 1d --author bob", Exit.FAILED).stderr
+    assert "skipped c/a: changed since by alice" in notes
+    result = ctl.json("revert --prefix c/ 1d --author bob", Exit.FAILED)
     assert result["skipped"] == [{"key": "c/a", "reason": "changed", "author": "alice"}]
     assert ctl.keys() == {b"c/a": b"secret-3", b"c/b": b"secret-1", b"c2": b"other"}
+    # A key that is already back is no reason to fail, whoever has put it back.
+    ctl.run("revert c/b 1d --author bob")
 
 
 def test_revert_says_beforehand_what_may_surprise(ctl: Ctl) -> None:
