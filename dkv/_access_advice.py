@@ -20,6 +20,10 @@ from dkv._release import CURRENT_RELEASE
 # The advice for a user who may not write any key, and whose request names none.
 ADVICE_WITHOUT_KEYS = "An admin can allow it with `dkvctl access grant {name} --write PREFIX`"
 _ADVICE_WITHOUT_KEYS_PATTERN = re.compile(ADVICE_WITHOUT_KEYS.format(name=r"(\S+)"))
+_RAW_PREFIX_CAVEAT = (
+    "That also opens every longer name. If only the folder is meant, "
+    'end the request\'s prefix with "/" instead'
+)
 _MAX_GRANTS = 16
 _MAX_ARGUMENT_BYTES = 256
 # A lock's key ends with a lease ID, so granting that key would not help the next attempt.
@@ -32,7 +36,7 @@ _RECIPE_SUBPREFIX = re.compile(
 
 
 def advise(name: str, missing: Iterable[KeyAccess]) -> str:
-    """Return a sentence with the commands that give the user `name` the missing access."""
+    """Return the advice with the commands that give the user `name` the missing access."""
     grants: list[KeyAccess] = []
     goal = "it"
     for access in missing:
@@ -46,8 +50,12 @@ def advise(name: str, missing: Iterable[KeyAccess]) -> str:
         if grant.write and match and not match["schedule"]:
             goal = "full use of this lock or queue"
         grants = [*(other for other in grants if not grant.includes(other)), grant]
-    commands = " and ".join(f"`dkvctl access {command}`" for command in _commands(name, grants))
-    return f"An admin can allow {goal} with {commands}"
+    commands = _commands(name, grants)
+    quoted = " and ".join(f"`dkvctl access {command}`" for command in commands)
+    advice = f"An admin can allow {goal} with {quoted}"
+    if any(command.endswith(" --raw-prefix") for command in commands):
+        return f"{advice}. {_RAW_PREFIX_CAVEAT}"
+    return advice
 
 
 def complete_advice(message: str, packed_op: bytes) -> str:

@@ -95,6 +95,9 @@ def test_following_the_hint_permits_the_call(name: str) -> None:
             call(web)
         commands = re.findall("`dkvctl access ([^`]*)`", str(caught.value))
         assert "; ".join(commands) == expected_commands
+        assert ('end the request\'s prefix with "/"' in str(caught.value)) == (
+            "--raw-prefix" in expected_commands
+        )
         options = ["--insecure", f"--endpoint={cluster.endpoint}", "--timeout=30s"]
         for command in commands:
             result = CliRunner().invoke(cli, [*options, "access", *shlex.split(command)])
