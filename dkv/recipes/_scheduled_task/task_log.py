@@ -63,12 +63,13 @@ class TaskLog:
     def report_losses(self, before: Record, after: Record) -> None:
         """Log the runs that a turn has skipped, or has found interrupted."""
         if (skipped := after.skipped) and skipped != before.skipped:
-            logger.warning(
-                "%s skips the runs that were due from %s to %s, because none could start in time",
-                self._description,
-                skipped.first.isoformat(),
-                skipped.last.isoformat(),
+            first, final = skipped.first.isoformat(), skipped.last.isoformat()
+            runs = (
+                f"the run that was due at {first}, because it could not"
+                if first == final
+                else f"the runs that were due from {first} to {final}, because none could"
             )
+            logger.warning("%s skips %s start in time", self._description, runs)
         if last := before.running_attempt:
             logger.error(
                 "%s: %s was interrupted, because %s has died or lost its lease",

@@ -47,7 +47,7 @@ def find_problems(
         yield QueueProblem("missing", f"it has neither jobs nor workers; {MISSING_ADVICE}")
     if status.dead:
         letters = "1 dead letter" if status.dead == 1 else f"{status.dead:,} dead letters"
-        yield QueueProblem("dead", f"it has {letters}; see `dkvctl queue list --dead`")
+        yield QueueProblem("dead", f"it has {letters}; see `dkvctl queue list NAME --dead`")
     if status.stuck_job:
         yield QueueProblem(
             "stuck",

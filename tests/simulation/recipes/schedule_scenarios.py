@@ -86,7 +86,7 @@ def claim_is_given_back_at_close_and_can_be_skipped(fleet: Fleet) -> None:
     fleet.deploy(max_delay=3)
     fleet.run_to(15)
     assert (fleet.runs, fleet.skipped) == ([], [10, 10])
-    assert fleet.log.count("skips the runs") == 1
+    assert fleet.log.count("skips the run that") == 1
     assert fleet.outcomes == ["running", "released", "released"]
     change_count = len(fleet.world.all_versions)
     fleet.run_to(16)

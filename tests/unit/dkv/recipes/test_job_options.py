@@ -143,3 +143,15 @@ def test_reason_names_the_line_that_called_a_library(kv: Client) -> None:
 def test_unique_name_of_another_type_is_named(kv: Client) -> None:
     with pytest.raises(TypeError, match="`unique` must be str or bytes, not int"):
         WorkQueue(kv, "q").put("job", unique=17)
+
+
+@pytest.mark.parametrize(("unique", "limit"), [(None, 127), ("name", 126)])
+def test_ack_takes_the_documented_number_of_operations(kv: Client, unique, limit: int) -> None:
+    queue = WorkQueue(kv, "q")
+    queue.put("job", unique=unique)
+    writes = [Do.put(f"q/out/{number}", "") for number in range(limit + 1)]
+    with queue.claim() as job:
+        with pytest.raises(Invalid):
+            job.ack(*writes)
+        job.ack(*writes[:limit])
+    assert (queue.count(), kv.count("q/out/")) == (0, limit)
