@@ -26,7 +26,7 @@ from dkv._prefixes import check_not_empty
 from dkv._protocol import ops
 from dkv._protocol.access import AccessList
 from dkv._protocol.ranges import KeyRange
-from dkv._protocol.results import DeleteRangeResult, Item, SpaceRow, add_space
+from dkv._protocol.results import Item, SpaceRow, add_space
 from dkv._protocol.status import ClusterInfo, NodeStatus
 from dkv._protocol.txn import TxnBody
 from dkv.client import _txn as txn
@@ -53,6 +53,7 @@ from dkv.client._plans import commit, copies, planning, reverts
 from dkv.client._plans.plan import AppliedPlan, ChangePlan, SkippedKey
 from dkv.client._plans.planning import Values
 from dkv.client._procedure import Procedure
+from dkv.client._range_deletion import delete_in_batches
 from dkv.client._results import (
     LazyResults,
     Deleted,
@@ -171,7 +172,7 @@ class SyncMethods(ABC):
     def delete_range(self, start: Key, end: Key = OMITTED, *, timeout: float | None = None) -> int:
         """Delete all keys in a range. Many keys take several batches, so this is not atomic.
 
-        If a batch fails, the earlier ones remain applied. `Do.delete_range` in a transaction is
+        If a batch fails, the other ones remain applied. `Do.delete_range` in a transaction is
         atomic, but limited to 4,096 keys.
 
         Args:
@@ -185,16 +186,7 @@ class SyncMethods(ABC):
         Raises:
             Uncertain: Some keys may have been deleted. Repeat the call to delete the rest.
         """
-        op = calls.delete_range(start, end)
-        total = 0
-        has_more = True
-        while has_more:
-            with after_change(f"deleting {total:,} of the keys" if total else ""):
-                response = self.execute(op, timeout=timeout)
-            batch = DeleteRangeResult.from_wire(response.result)
-            total += batch.deleted
-            has_more = batch.more
-        return total
+        return self._run(delete_in_batches(calls.delete_range(start, end)), timeout)
 
     def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int:
         """Delete all keys under a prefix, in batches like `delete_range`.

@@ -567,8 +567,9 @@ def test_snapshot_inspect_confirms_the_checksum(ctl: Ctl, tmp_path: Path) -> Non
     ],
 )
 def test_partial_delete_says_how_far_it_came(ctl: Ctl, error: Exception, code: Exit) -> None:
-    with patch.object(
-        Client, "execute", side_effect=[Response((5, True), store_revision=1), error]
+    with (
+        patch.object(Client, "_try_call", return_value=Response((5, True), store_revision=1)),
+        patch.object(Client, "_call_batch", return_value=[error] * 4),
     ):
         assert (
             "failed after deleting 5 of the keys" in ctl.run("delete a --prefix --yes", code).stderr

@@ -1,20 +1,25 @@
 """Range deletes in batches, and the argument of `execute`."""
 
-from unittest.mock import patch
-
 import pytest
 
 from dkv._protocol import ops
 from dkv.client import Client
+from dkv.client._range_deletion import delete_in_batches
 from dkv.client._results import Response
 
 
 def test_delete_range_continues_after_short_and_empty_batches() -> None:
-    batches = [Response(result, store_revision=1) for result in ((3, True), (0, True), (2, False))]
-    kv = Client("n1:3000", insecure=True)
-    with kv, patch.object(kv, "execute", side_effect=batches) as execute:
-        assert kv.delete_range("a", "b") == 5
-    assert [call.args for call in execute.call_args_list] == [(ops.DeleteRange(b"a", b"b"),)] * 3
+    def batches(*results):
+        return [Response(result, store_revision=1) for result in results]
+
+    deletion = delete_in_batches(ops.DeleteRange(b"a", b"b"))
+    (request,) = next(deletion)
+    assert deletion.send(batches((3, True))) == [request] * 4
+    assert deletion.send(batches(*[(0, True)] * 4)) == [request] * 4
+    # The batches may run in any order, and one that leaves the range empty ends the deletion.
+    with pytest.raises(StopIteration) as stop:
+        deletion.send(batches((1, True), (2, False), (0, False), (4, True)))
+    assert stop.value.value == 10
 
 
 def test_execute_rejects_the_name_of_an_operation() -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from dkv._errors import Code
 from dkv.client import AsyncClient, Client, RequestError, Unavailable, Uncertain
+from dkv.client._blocking.methods import SyncMethods
 from dkv.client._results import Response
 from dkv.testing import MemoryCluster
 
@@ -19,6 +20,7 @@ def failure_of(call: Callable[[Client], object], *outcomes: object) -> RequestEr
     with (
         Client("n1:3000", insecure=True) as kv,
         patch.object(kv, "_call", side_effect=outcomes),
+        patch.object(Client, "_call_batch", SyncMethods._call_batch),  # It uses `_call`.
         pytest.raises(RequestError) as caught,
     ):
         call(kv)
@@ -34,14 +36,21 @@ def batch(deleted: int) -> Response:
     return Response((deleted, True), store_revision=1)
 
 
-def test_delete_reports_its_earlier_batches() -> None:
-    error = failure_of(lambda kv: kv.delete_prefix("a"), batch(1_000), batch(3), DISK_LOW)
-    assert_partial(error, Code.DISK_LOW, "deleting 1,003 of the keys")
+def test_delete_counts_the_batches_before_and_beside_a_failed_one() -> None:
+    beside = batch(3), DISK_LOW, batch(20), DISK_LOW
+    error = failure_of(lambda kv: kv.delete_prefix("a"), batch(1_000), *beside)
+    assert_partial(error, Code.DISK_LOW, "deleting 1,023 of the keys")
     assert error.__cause__ is DISK_LOW
 
 
+def test_rejected_batch_does_not_hide_an_uncertain_one() -> None:
+    timeout = Uncertain(Code.TIMEOUT, "timed out", "unknown")
+    beside = DISK_LOW, timeout, DISK_LOW, DISK_LOW
+    assert failure_of(lambda kv: kv.delete_prefix("a"), batch(5), *beside).__cause__ is timeout
+
+
 def test_delete_that_has_changed_nothing_is_rejected() -> None:
-    assert failure_of(lambda kv: kv.delete_prefix("a"), batch(0), DISK_LOW) is DISK_LOW
+    assert failure_of(lambda kv: kv.delete_prefix("a"), batch(0), *[DISK_LOW] * 4) is DISK_LOW
 
 
 def test_removal_reports_its_earlier_prefixes() -> None:
