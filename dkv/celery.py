@@ -52,6 +52,43 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     """Sends each due task from one of the beats that have the same `beat_dkv_prefix`.
 
     Beat constructs this class. It finds the cluster as `Client()` does.
+
+    **Removed entries.** The beats keep the names of their entries in the key `.beat-entries` under
+    the prefix, to tell a removed entry from a missed run. A run is not made up if it was due after
+    a beat had started without the entry, and those with it had stopped. It is made up if it was
+    due:
+
+    - while all beats were down, and the last one had the entry;
+    - while only beats from before the entry was added were up, if that lasts less than an hour;
+    - before the key existed, if the first beat to start has the entry.
+
+    **RabbitMQ.** Beat turns on publisher confirms, unless `broker_transport_options` has a value
+    for `confirm_publish`. So a send fails with `MessageNacked` if the broker rejects the task, and
+    waits while an alarm blocks publishers. Each send also declares its queue, in case that has been
+    deleted.
+
+    **Threads.** Two sends can be in progress, each with its own connections. So overrides of this
+    class's methods, and the handlers of `before_task_publish` and `after_task_publish`, can run on
+    two threads at once. If such a handler sends a task of its own, two sends can deadlock with
+    `broker_pool_limit = 2`. Tools that wrap `apply_entry`, such as Sentry's `monitor_beat_tasks`,
+    see each beat's first attempt at a run.
+
+    **Delays.** Failing entries are sent separately, so only an entry's first failure delays the
+    healthy ones. If Redis is down, that takes about 20 seconds per entry. With `broker_pool_limit =
+    1`, all entries wait for each other. If one beat's sends hang, the other beats send the rest,
+    and an entry that waits uses no attempt. If a beat is killed in a burst, up to 16 entries wait
+    for up to 10 seconds.
+
+    Waiting behind other entries does not count towards `beat_cron_starting_deadline`, but a beat
+    that starts after that deadline skips the runs that are still waiting.
+
+    **Shutdown.** On SIGTERM or SIGINT, beat waits five seconds for the sends in progress, which
+    then count as interrupted. With `worker --beat`, the worker decides when to stop its beat.
+
+    **Entries.** A field of a `crontab` counts as cron's `*` only if it has all its values, so
+    `crontab(minute="*/15", hour=2)` has fixed times when daylight saving changes. Like plain beat,
+    this adds the entry `celery.backend_cleanup` if results do not expire by themselves;
+    `result_expires = None` keeps them.
     """
 
     # A tick costs nothing, and beat answers its liveness probe only while ticks are recent.

@@ -1,7 +1,8 @@
 """What authors of recipes and tools need in addition to the client's stable API.
 
 This module is provisional: a minor release may change it, and the changelog then says how. The
-recipes in `dkv.recipes` need nothing else. See docs/reference/lowlevel.md.
+recipes in `dkv.recipes` also use private helpers, which a copy of one must replace. See
+docs/reference/lowlevel.md.
 """
 
 import asyncio

@@ -63,6 +63,23 @@ class Backend(base.BaseTaskBackend):  # type: ignore[misc]
     """Puts tasks into dkv's work queues, from which `manage.py dkv_worker` runs them.
 
     Django constructs this class from an entry of the setting TASKS.
+
+    **Finding a task.** The worker imports a module only if that decorates a function of the task's
+    name, and the decorator or the module has `task` in its name. The import does not count towards
+    the time limit, and may take five minutes.
+
+    **Signals.** `task_started` is sent for each attempt, and `task_finished` once the task has
+    succeeded or failed for good, also if it was killed. Both are sent in a child process. A
+    finished task does not run again if a receiver then crashes or exceeds the time limit.
+
+    **Results.** A cancelled task has none. Only the last attempt is described: `worker_ids` has
+    `""` for the others, and a dead letter has no `started_at`. `errors` has the type and location
+    of the last failure, until the task succeeds. The type is `TaskAborted` if the task was killed.
+
+    If a return value exceeds 1 MiB, the task has succeeded, but `return_value` raises `ValueError`.
+    One that is not JSON fails the task, as in Django's own backends. That task is not retried, and
+    leaves no dead letter. At the storage quota, `enqueue` fails, and tasks finish without a result,
+    so `get_result` raises `TaskResultDoesNotExist`.
     """
 
     task_class = Task

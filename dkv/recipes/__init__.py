@@ -1,4 +1,6 @@
-"""Common coordination patterns, built on the public API of the client.
+"""Common coordination patterns. Only the names that this module exports are public.
+
+Example::
 
     from dkv import Client
     from dkv.recipes import Cache
@@ -8,9 +10,37 @@
 
 Each recipe is implemented once, as a class `AsyncX` that takes an `AsyncClient`. The class `X`
 takes a `Client`, and runs `AsyncX` on that client's background thread. Recipes log to the logger
-`dkv.recipes`. docs/recipes.md has the rules that they share.
+`dkv.recipes`. docs/recipes.md has the main rules that they share, and the rarer cases follow.
 
-Only the names that this module exports are public.
+**Functions that do not run.** A function that contains `yield`, or returns a coroutine that nobody
+awaits, fails with `TypeError`. A generator function is not recognized behind a lambda, or behind a
+decorator without `functools.wraps`.
+
+**A shortage of threads**, as at a container's limit, makes a blocking cache, discovery or worker
+wait and log that. The cache becomes stale, and the worker keeps its claimed jobs. The call of a
+scheduled task or a leader task fails, and so does a cache's `start()` without `wait=False`. No
+recipe waits for the client's own background thread, or while the interpreter shuts down.
+
+**Cleanups.** A blocking recipe logs your function's error, and frees it or its result, on the
+function's own thread. So the `finally` block of a half-read generator runs there, after `stopping`
+is set, and before the job is retried or the lock released. Your own reference cycles, and the
+values that a cache has replaced, may be freed on any thread.
+
+**Errors that are not an Exception**, such as `gevent.Timeout`, `pytest.fail` and the panic of a
+Rust extension. A blocking recipe logs and counts them all like an `Exception`, except a scheduled
+function's `sys.exit()` or `sys.exit(0)`. `Job` describes your own `with job:` block, in which
+`GreenletExit` and trio's `Cancelled` count as cancellations. In an asyncio worker or task:
+
+- `KeyboardInterrupt` or `SystemExit`, also inside a group, is raised by itself, and stops the event
+  loop. So an exception with which a signal handler ends the program must derive from one of them.
+- `asyncio.CancelledError` ends the call as cancelled. If a worker has not cancelled it, the job has
+  failed.
+- `GeneratorExit` ends the call, and is not a failure.
+- Anything else is a failure, even another library's cancellation or a group of cancellations.
+
+The first rule also applies to an asyncio cache's `decode` and callbacks, and to an asyncio
+`on_lost`. Their other errors are handled like an `Exception`, and appear in a cache's `errors` and
+`on_error` as the `__cause__` of a `RuntimeError`.
 """
 
 from dkv._pause import Pause

@@ -782,10 +782,17 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
     its reads and waits raise that instead, even `get` and `sync`.
 
     Hidden names, locks, registered instances and the records of schedules never have these effects.
-    If such a key's value is invalid, the key keeps its last valid value, or is absent.
+    If such a key's value is invalid, the key keeps its last valid value, or is absent. Nor do
+    Consul's empty folder keys hold a cache back, but a setting with a TTL does.
 
     In a forked child, its first use resumes it. If it had loaded, reads then wait until it has
     caught up, for at most `stale_after` or the client's timeout, whichever is shorter.
+
+    To know whether it is stale, a cache sends about 12 small requests per `stale_after`. With less
+    than 6 seconds, the failure of one node can make it briefly stale. After a restore, it is stale
+    until it has loaded all keys again, and its revision may decrease. If a restored value is
+    invalid, it keeps the snapshot from before. Once the cache, its client or its event loop is
+    closed, it keeps its contents and stays stale.
 
     Args:
         kv: The client, which needs read access to the prefix.

@@ -79,6 +79,10 @@ class ReadWriteLock:
     A reader waits behind a waiting writer, so neither kind starves. The lock is not reentrant and
     cannot be upgraded: a holder that acquires it again may wait for itself.
 
+    A holder has the key `name/.rwlock/holders/read-LEASE` or `write-LEASE`, and any write to that
+    key takes its permit away. The waiters are under `name/.rwlock/waiters/`, which the dashboard
+    shows as a lock.
+
     Args:
         kv: The client.
         name: The lock's name. Its keys are stored under `name/.rwlock/`.

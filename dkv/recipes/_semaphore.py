@@ -73,7 +73,11 @@ class Semaphore(BaseLock):
     """Admits up to `limit` holders, in order of arrival. It has the methods of `BaseLock`.
 
     If contenders disagree on the limit, each waits until there are fewer holders than its own
-    limit, and logs a warning.
+    limit, and logs a warning. So during a rolling deployment, the larger limit holds.
+
+    A holder has the key `name/.semaphore/holders/limit3-LEASE`, if its limit is 3, and any write to
+    that key takes its permit away. The waiters are under `name/.semaphore/waiters/`, which the
+    dashboard shows as a lock.
 
     Args:
         kv: The client.

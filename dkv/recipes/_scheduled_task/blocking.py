@@ -50,6 +50,39 @@ class ScheduledTask(FunctionRecipe[AsyncScheduledTask]):
     interrupting the first, as with Ctrl-C, tells the function to stop. Close the task before its
     client, whose closing stops a run.
 
+    **Cron expressions** have at most 1,000 characters, and cronsim evaluates them. If the minute or
+    the hour starts with `*`, the task runs whenever the local time matches, and so in both of the
+    hours that daylight saving repeats. Where daylight saving skips midnight, as in Cairo or
+    Santiago, cronsim can err on that day for such a task on one weekday, as in `0 */6 * * 0`. With
+    `seconds_first`, the hour must be `*` outside UTC. Note that croniter puts the seconds last.
+
+    **Claims.** A replica takes a lock, claims the run in the record, and calls the function. If it
+    is closed or held up before that call, it gives the claim back, which uses no attempt. If dkv is
+    down when the function ends, the replica records the outcome later, unless another attempt has
+    been claimed. `close` tries that for one client timeout.
+
+    **Clocks.** The task follows a step of the wall clock, or a wake from suspend, within a second.
+    The recorded due time never decreases. A replica whose clock is ahead starts runs early, by up
+    to 60 seconds. If it is further ahead of dkv's leader, it logs both clocks and waits. A leader
+    whose clock is that far behind thus delays all runs.
+
+    **The record** is a JSON object, whose times are in UTC:
+
+    - `schedule`: that of the replica that has last started, or claimed a run.
+    - `since`: the time up to which runs are not made up, which is the schedule's start or the end
+      of a pause.
+    - `next_due`: the next due time. If it is well in the past, no replica is up, a run is taking
+      long, or the task is paused.
+    - `last_run` and `triggered_run`: the latest attempt of each kind, if any, with the fields of
+      `RunAttempt`. `triggered_last` says whether the second was claimed after the first.
+    - `skipped`: the `first` and `last` due times of the latest span of skipped runs.
+    - `previous_failure`: the last attempt before the latest one that has failed or was interrupted.
+      It is absent once an attempt has succeeded.
+
+    Deleting the record does not repeat a run. Reverting that one key does, if a replica starts
+    before the next run is due. The task's locks are `name/.running`, and `name/.starting` while it
+    stores a new schedule. Pauses and requests are under `name/.control/`.
+
     Args:
         kv: The client, which needs write access to the key `name` and the prefix `name/`.
         name: The key of the task's record. `start` raises `Invalid` if it holds anything else, or
@@ -128,6 +161,25 @@ class ScheduleControl:
         print(invoices.status().next_due)
         invoices.pause(12 * 3600)
         invoices.run()
+
+    **A pause** holds from the moment `pause` returns. Its runs are not made up even if no replica
+    was up, because the latest 17 pauses are kept. Deleting a pause's key can make up a run, so use
+    `resume`. Pausing again does not reset a pause's age.
+
+    When a pause ends and no run was due in it, a retry or a late run that it has held up starts.
+    Otherwise the retries end, and the late run is recorded as skipped. An earlier failure then
+    fails the check again, and a run is overdue only from the end of the pause.
+
+    That end is set by the clock of the host that pauses or resumes, and each replica compares it
+    with its own. A pause survives a restore, and also an import, which makes the importer its
+    author.
+
+    **Each request** of `run` gets its own run, ahead of a scheduled run that is due. `max_delay`
+    does not apply. If the replica gives its claim back, the next one that is free runs it. If the
+    caller is killed or cut off, its request can be claimed for 10 more seconds.
+
+    **The check** goes by the caller's clock. After a deployment that changes the schedule, it can
+    use the old one until an updated replica starts a run or restarts.
 
     Args:
         kv: The client, which needs to read the key `name` and the prefix `name/`. To pause or

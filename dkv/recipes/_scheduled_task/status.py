@@ -20,6 +20,9 @@ ScheduleOutcome = RunOutcome | Literal["skipped", "missing", "damaged"]
 class ScheduleStatus(Struct, frozen=True):
     """The state of a schedule, as of one revision.
 
+    A running attempt that has lost its lock shows as "interrupted". A run that is "released" has
+    yet to start, so it counts as the next one.
+
     Attributes:
         name: The schedule's name.
         outcome: What has become of its latest run: "running", "succeeded", "failed",

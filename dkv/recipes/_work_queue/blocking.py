@@ -30,6 +30,34 @@ class WorkQueue(QueueAdmin):
         with queue.claim() as job:
             send_email(job.text)
 
+    **Order.** Jobs are claimed in the order in which they were added, and delayed jobs in that of
+    their due times. While there are both waiting and due jobs, the two kinds take turns. A new
+    queue object begins with the due ones. A retry without a delay moves to the back.
+
+    **Clocks.** Due times follow the clocks of producers and workers. A worker whose clock is over a
+    minute ahead of the leader's takes no delayed jobs, and logs that. If the two clocks are that
+    far apart, a retry's delay counts from the earlier one.
+
+    **Size.** A job can be as large as any value, but must reach its worker well within the `ttl`. A
+    retry writes the job again, so let larger jobs finish before you lower the limit on values.
+
+    **Permissions.** Producers and workers need write access to `name/`. For a `put` without
+    options, `name/.jobs/` is enough. A worker that may not write to its dead-letter queue logs an
+    error, and tries the move again after each retry delay, without running the job again.
+
+    **A custom dead-letter queue** is recorded under `name/.dead-letters/` when a worker starts, or
+    when a `claim` makes its first letter. The methods of operators find it until that key is
+    deleted. Several queues can share one; `JobReport` says which letters then count as whose.
+
+    **At the storage quota**, workers may add a tenth to the live data, in which a job counts for at
+    least 552 bytes. In a custom dead-letter queue, a letter takes up to 35 bytes more than its job,
+    plus the bytes by which that queue's name is longer. So a whole backlog can fail if the name is
+    the default one or at most 20 bytes longer, unless locks or other queues have used the space.
+    With a longer name, each ten bytes of a job's value make up for one more byte, and about 128 KiB
+    of growth always fit. Once the space is used up, workers get no more jobs, and locks may be
+    refused too. No job is lost. Work continues when you delete dead letters or other keys, or raise
+    the quota.
+
     Args:
         kv: The client.
         name: The queue's name. Its keys are stored under `name/`.

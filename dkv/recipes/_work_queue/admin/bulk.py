@@ -20,6 +20,19 @@ _MAX_BATCH_BYTES = 128 * 1024
 class JobReport(Struct, frozen=True):
     """The outcome of `WorkQueue.retry` or `cancel_many`. It is true if no job was skipped.
 
+    Queues can share a custom dead-letter queue, because each letter is marked with its queue's
+    name. `status` and `check` then list all keys of the dead-letter queue.
+
+    - A letter that is marked as another queue's, or with this queue's former name, is left out by
+      `status`, `check`, `list` and `get`. `all` only counts it.
+    - A letter has no mark if it was retried within the dead-letter queue, or stored before letters
+      were marked. Those four methods include it, but `all` skips it as "unmarked".
+    - Any letter can be retried or deleted by its id. To see all of them, list the dead-letter queue
+      by its own name.
+
+    At the storage quota, a letter stays if its job may need more space than it does. Jobs that are
+    not unique still move from the default dead-letter queue.
+
     Attributes:
         count: How many jobs were retried or removed.
         skipped: For the id of each job that was left as it is, the cause. That is "not_found",

@@ -17,6 +17,10 @@ MISSING_ADVICE = "check that this is a whole name and no prefix, and that a work
 class QueueProblem(NamedTuple):
     """Why a queue fails its check.
 
+    "stuck" names the latest job that could not move to the dead-letter queue, and ends once that
+    job has moved or is cancelled. If others remain, it returns with their next try, after the retry
+    delay. At the storage quota, a worker may lack the space to record the first one.
+
     Attributes:
         code: "dead", "stuck", "hung", "old", "paused", "missing" or "unreadable".
         message: The same for people. It may quote a user's name as it is.

@@ -17,6 +17,8 @@ JobState = Literal["running", "waiting", "delayed", "dead"]
 class JobInfo(Struct, frozen=True):
     """A job or a dead letter, as `WorkQueue.list` and `get` show it.
 
+    A failure at the storage quota is not recorded, so an earlier error may stay in its place.
+
     Attributes:
         id: The job's id.
         state: "running", "waiting", "delayed" or "dead".

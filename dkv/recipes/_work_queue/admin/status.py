@@ -16,6 +16,9 @@ from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, parse_due, parse_id
 class QueueStatus(Struct, frozen=True):
     """The state of a queue, as of one revision.
 
+    Ages and durations follow the caller's clock. An interruption alone does not make a job count as
+    failing. In a dead-letter queue that is read by its own name, each letter with an error does.
+
     Attributes:
         name: The queue's name.
         waiting: The number of jobs that only lack a worker, including due and interrupted ones.

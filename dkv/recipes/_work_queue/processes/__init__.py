@@ -21,4 +21,12 @@ the middle of a message would freeze the parent.
     messages     what a parent and a child tell each other
     child_main   the child's program
     child_job    the job that a handler receives
+
+A job can outlive its claim while the whole machine or container is frozen. The programs that a
+handler has started also survive if the guard is killed together with the parent, as by `pkill -9 -f
+dkv`. On macOS, so can a process that leaves the child's process group.
+
+If a new child cannot start, the parent logs why, keeps trying, and claims no job for it meanwhile.
+The jobs of an asynchronous handler share their child's event loop, which also runs between them.
+Code after `ack`, `retry`, `fail` or `release` still runs, within the time limit.
 """

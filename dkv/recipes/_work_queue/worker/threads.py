@@ -35,6 +35,8 @@ class Job(BaseJob):
     process had died. So does any other `BaseException`, such as `gevent.Timeout`. The error always
     propagates.
 
+    `ack` takes 127 operations with the cluster's default limits, or 126 for a unique job.
+
     Attributes:
         lost: A `threading.Event` that is set if the claim expires, if the job is cancelled, or if a
             closing `Worker` ends it.
@@ -126,6 +128,25 @@ class Worker(BackgroundRecipe[AsyncWorker]):
 
     It starts when it is entered with `with`. For one queue, `WorkQueue.worker` is shorter.
 
+    Each handler runs in its job's `with` block, which `Job` describes. But a worker retries the job
+    after any error of the handler, including `sys.exit` with any code.
+
+    **Attempts.** A release, a shutdown, an outage of the cluster or a shortage of threads uses no
+    attempt. Nor does a job's first or second interruption, as when its worker dies. After two in a
+    row, the job runs alone: its worker first finishes its other jobs, and claims no more meanwhile.
+    Workers that share a client take turns with such jobs. From then on, each interruption is a
+    failure. A job that always crashes its process thus runs `max_attempts` + 2 times, and the jobs
+    that it has interrupted lose no attempt.
+
+    Handlers may wait for each other, so such a job starts after one minute anyway, and after two,
+    the worker claims jobs again. A slower job can therefore lose an attempt to another job's crash,
+    but each such crash doubles both times. `WorkQueue.claim` does not know what else the process
+    runs, so a program that claims concurrent jobs itself should check `Job.interrupted`.
+
+    **Writes.** A worker acknowledges its finished jobs and takes their successors in one write. A
+    handler that calls `ack` itself adds a write. Idle workers do not poll. Only one of them watches
+    the queue, and if that one dies, new jobs can wait for up to a TTL.
+
     Args:
         queues: One to eight `WorkQueue` objects of one client and `ttl`. Each free slot gets a job
             from the first that has one.
@@ -158,8 +179,8 @@ class Worker(BackgroundRecipe[AsyncWorker]):
         """Claim no more jobs, and wait until those in progress have finished.
 
         A second call ends them, and so does interrupting this one: it sets their `lost` events, and
-        soon stops waiting. Each job is released once its handler has returned. If the client is
-        closed before that, its claim expires.
+        waits for half a second more. Each job is released once its handler has returned. If the
+        client is closed before that, its claim expires, and the job counts as interrupted.
 
         A call from a handler neither waits nor ends anything.
         """

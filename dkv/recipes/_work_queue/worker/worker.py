@@ -61,6 +61,12 @@ class _Queue(Protocol):
 class AsyncWorker(AsyncDrainingRecipe):
     """The asynchronous version of `Worker`. It starts when it is entered with `async with`.
 
+    A handler is cancelled if its claim is lost, or if a closing worker ends it. Its job is then
+    released, even if it catches the cancellation, unless it calls `ack` itself. That does not stop
+    a thread of `asyncio.to_thread`, which can overlap the next attempt.
+
+    If a handler calls `sys.exit`, with any code, its job is interrupted, and the event loop stops.
+
     Args:
         queues: One to eight `AsyncWorkQueue` objects of one client and `ttl`. Each free slot gets a
             job from the first that has one.
