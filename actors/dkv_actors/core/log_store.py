@@ -214,16 +214,26 @@ class Watermark(NamedTuple):
 
 
 class WatermarkStore(Protocol):
-    """Stores the latest `Watermark`."""
+    """Stores the latest `Watermark`.
+
+    Writes happen one at a time and in order, so a crash leaves the previous one intact. Once a
+    background write has failed, every method but `close` raises its `FatalError`.
+    """
 
     def read(self) -> Watermark | None:
         """Return the newest intact watermark, or None if there is none."""
 
     def write(self, watermark: Watermark) -> None:
-        """Store a watermark durably. A crash during the write leaves the previous one intact."""
+        """Store a watermark durably, after waiting for any background write."""
+
+    def start_write(self, watermark: Watermark) -> None:
+        """Store a watermark in the background. Call this only if `is_writing` returns False."""
+
+    def is_writing(self) -> bool:
+        """Return whether a background write is unfinished, so that a crash could still lose it."""
 
     def close(self) -> None:
-        """Close the store."""
+        """Close the store, after waiting for any background write."""
 
 
 class DiskSpace(Protocol):

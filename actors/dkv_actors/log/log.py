@@ -5,11 +5,12 @@ durability: acknowledgements, votes and vote requests. The actor sends those onl
 transaction is on disk.
 
 The actor also maintains the watermark. A new term or vote is written to the watermark before any
-message is sent. The watermark's index is updated lazily.
+message is sent. The watermark's index is updated lazily, by a background write that no
+acknowledgement waits for.
 
 That update is part of maintenance, together with checkpointing, shrinking the database file and
 measuring free disk space. Maintenance runs within 100 ms of a write, and no more often than that
-while writes keep coming.
+while writes keep coming. Shrinking holds up writes, so it mostly waits until they pause.
 
 The consensus actor decides what is committed, and when to compact the log. Compaction deletes the
 oldest entries, and the last deleted entry becomes the log's base. The cluster configuration must
@@ -20,7 +21,7 @@ the disk, and the extra step would delay every write.
 """
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from dkv._errors import ExitCode, FatalError
 from dkv._limits import KIB, MIB, MS, NEVER_US, SECOND
@@ -83,6 +84,12 @@ _STALL_PENALTY_FACTOR = 50
 _LARGE_WRITE_BYTES = 128 * KIB
 # An entry may take this much disk space in addition to its payload.
 _ENTRY_OVERHEAD_BYTES = 8 * KIB
+
+# A step of shrinking holds up writes for seven syncs. While they keep coming, it runs this rarely.
+_BUSY_SHRINK_INTERVAL_US = 30 * SECOND
+# With less available space, shrinking does not wait, so that it ends before the disk is low and
+# writes are rejected. The largest write needs about 100 MiB.
+_SCARCE_SPACE_BYTES = 256 * MIB
 
 _IMPOSSIBLE_CHECKSUM = b"\xff" * CHECKSUM_BYTES
 
@@ -154,7 +161,7 @@ class Log:
         self._config_indexes = deque(config_indexes)
         self._last_sequence = 0  # Consensus numbers its `Persist` messages consecutively.
 
-        self._watermark = watermark
+        self._watermark = watermark  # Its term and vote are durable. The rest may be on its way.
         # These two go into the next watermark. The acks record how much of the committed log each
         # member has acknowledged, so that a member that later loses entries can be detected.
         self._commit_position = watermark.position
@@ -164,6 +171,7 @@ class Log:
         self._sequence_at_maintenance = 0
         self._bytes_since_maintenance = 0
         self._bytes_since_space_check = 0
+        self._next_busy_shrink_us = 0
         self._applied_index = 0
         self._disk = DiskSpaceChanged()
         self._is_disk_check_requested = False
@@ -248,8 +256,10 @@ class Log:
         sync_us = self._log_store.commit()
         if sync_us:
             self._sync_latency.record(sync_us, now.us)
+        # This raises if a background write has failed, so that nothing more is acknowledged.
+        self._watermark_store.is_writing()
         if self._has_new_term_or_vote() or is_stopping:
-            self._write_watermark()
+            self._write_watermark(self._watermark_store.write)
         if self._last_sequence > previous_sequence:
             outbox.append((CONSENSUS, Persisted(self._last_sequence, sync_us)))
         for outgoing in send_after_sync:
@@ -315,8 +325,8 @@ class Log:
             or self._hard_state.voted_for != self._watermark.voted_for
         )
 
-    def _write_watermark(self) -> None:
-        """Write the watermark.
+    def _write_watermark(self, write: Callable[[Watermark], None]) -> None:
+        """Write the watermark, with the store's `write` or `start_write`.
 
         The log's transaction must be committed first. Otherwise, a crash could leave a watermark
         that demands entries which never reached the disk.
@@ -329,7 +339,7 @@ class Log:
             voted_for=self._hard_state.voted_for,
             acknowledged=self._member_acks,
         )
-        self._watermark_store.write(watermark)
+        write(watermark)
         self._watermark = watermark
         self._is_disk_check_requested = False
         self.counters.add("watermark_writes")
@@ -432,29 +442,40 @@ class Log:
     # -- Maintenance -----------------------------------------------------------------------------
     def _run_maintenance(self, now: Instant, outbox: Outbox) -> None:
         is_idle = self._last_sequence == self._sequence_at_maintenance
-        if (
-            self._commit_position.index != self._watermark.index
-            or self._member_acks != self._watermark.acknowledged
-        ):
-            self._write_watermark()
         self._log_store.maybe_checkpoint(idle=is_idle)
-        # Under heavy load, new entries reuse the file's free pages, so shrinking would be wasted.
-        has_shrunk = self._bytes_since_maintenance < _LARGE_WRITE_BYTES and self._log_store.shrink()
+        has_shrunk = (is_idle or self._may_shrink_while_busy(now)) and self._log_store.shrink()
+        if is_idle or has_shrunk:
+            self._next_busy_shrink_us = now.us + _BUSY_SHRINK_INTERVAL_US
         self._check_disk_space(outbox)
-        # A health check tests the disk by rewriting the watermark. Skip that on a full disk, where
-        # even an overwrite can fail.
-        if self._is_disk_check_requested and not self._disk.disk_pressure:
-            self._write_watermark()
+        is_writing_watermark = self._watermark_store.is_writing()
+        if not is_writing_watermark and self._is_watermark_due():
+            self._write_watermark(self._watermark_store.start_write)
+            is_writing_watermark = True  # A later turn must learn how the write has ended.
 
         self._last_maintenance_us = now.us
         self._sequence_at_maintenance = self._last_sequence
         self._bytes_since_maintenance = 0
         if is_idle and has_shrunk:
             self.deadline = 0  # Continue shrinking at once.
-        elif is_idle and not self._disk.disk_pressure:
+        elif is_idle and not self._disk.disk_pressure and not is_writing_watermark:
             self.deadline = now.us + IDLE_MAINTENANCE_INTERVAL_US
         else:
             self.deadline = now.us + MAINTENANCE_INTERVAL_US
+
+    def _may_shrink_while_busy(self, now: Instant) -> bool:
+        # Under heavy load, new entries reuse the file's free pages, so shrinking would be wasted.
+        return self._bytes_since_maintenance < _LARGE_WRITE_BYTES and (
+            now.us >= self._next_busy_shrink_us or self._disk.available_bytes < _SCARCE_SPACE_BYTES
+        )
+
+    def _is_watermark_due(self) -> bool:
+        return (
+            self._commit_position.index != self._watermark.index
+            or self._member_acks != self._watermark.acknowledged
+            # A health check tests the disk by rewriting the watermark. Skip that on a full disk,
+            # where even an overwrite can fail.
+            or (self._is_disk_check_requested and not self._disk.disk_pressure)
+        )
 
     def _check_disk_space(self, outbox: Outbox) -> None:
         self._bytes_since_space_check = 0

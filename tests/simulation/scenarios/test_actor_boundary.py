@@ -17,10 +17,10 @@ from dkv_actors.core.messages.messages import AdminResponse, JoinInfoChanged, Pe
 from tests.simulation.scenarios.secured_world import ROOT, WEB, SecuredWorld
 from tests.support.actors.sharing import find_references, find_shared_state
 from tests.support.simulator.world import World
-from tests.support.stores import MemoryStateStore, MemoryStores, SimDisk
+from tests.support.stores import MemoryStateStore, MemoryStores, MemoryWatermarkStore, SimDisk
 
 # These stand for the hardware. The stores refer to the simulator, which completes their commits.
-DISK = (SimDisk, MemoryStores, MemoryStateStore)
+DISK = (SimDisk, MemoryStores, MemoryStateStore, MemoryWatermarkStore)
 
 
 def get_actors(world: World, name: str) -> dict[str, Any]:

@@ -48,6 +48,9 @@ def create_scenario(seed: int) -> Scenario:
         assert world.put(leader, b"late/%d" % number, b"").ok  # Needs the victim's acknowledgement.
     world.resume(other)
     world.run(2 * SECOND)
+    disk = world.nodes[victim].disk
+    world.run_until(lambda: disk.meta.applied_index > old_disk.last_index)
+    world.run_until(lambda: not disk.state.committing)
     assert world.leader() == leader
     world.crash(victim)
     return Scenario(world, victim, old_disk, world.nodes[victim].disk.copy())

@@ -87,12 +87,14 @@ from tests.support.stores import (
     PowerLossError,
     SimDisk,
 )
+from tests.support.stores.disk import WATERMARK
 
 ACTORS = (Local.CONSENSUS, Local.LOG, Local.STATE_MACHINE, Local.GATEWAY)
 EPOCH_MS = 1_800_000_000_000  # The Unix time at which virtual time begins.
 _CONSENSUS = Local.CONSENSUS  # Enum lookups are slow.
 _SLOW_SYNC_RATE = 0.1  # The fraction of state.db commits that take up to `slow_commit_us`.
-_LOG_SYNC_STEPS = frozenset({"log.commit", "watermark.write"})
+_WATERMARK_STEP = "watermark.write"
+_LOG_SYNC_STEPS = frozenset({"log.commit", _WATERMARK_STEP})
 _SYNCS_PER_CHECKPOINT = 3  # SQLite syncs the WAL, the database, and then the WAL's new header.
 OutcomesCallback = Callable[[list[Outcome]], None]
 
@@ -151,7 +153,9 @@ class Node:
         # real event loop. Otherwise the other actors keep running.
         self.syncs_inline = False
         self.stall_us = 0  # Extra duration of the next log sync only.
-        # The same range for state.db. By default, a few commits take up to `World.slow_commit_us`.
+        self.watermark_stall_us = 0  # The same for the next background write of the watermark.
+        self.watermark_due_us = 0  # When the latest such write ends.
+        # `sync_us` for state.db. By default, a few commits take up to `World.slow_commit_us`.
         self.state_sync_us: tuple[int, int] | None = None
         self.state_stall_us = 0  # Extra duration of the next sync of state.db only.
         self.checkpoint_interval = 0  # If set, a file is checkpointed after this many writes.
@@ -309,13 +313,14 @@ class World(AdminMixin, Network):
         node.stopped = set()
         node.log_lines = []
         node.stalled_parts = set()
+        node.watermark_due_us = 0
         disk = node.disk
         disk.all_versions = self.all_versions
         try:
             node.actors = node.assemble(
                 node.spec,
                 MemoryLogStore(disk),
-                MemoryWatermarkStore(disk),
+                MemoryWatermarkStore(disk, partial(self._schedule_watermark, node)),
                 MemoryDiskSpace(disk),
                 MemoryStores(disk, partial(self._schedule_commit, node, node.incarnation)),
                 Random(self.rng.getrandbits(64)),
@@ -355,25 +360,52 @@ class World(AdminMixin, Network):
         node.state_stall_us = 0
         self.after(self._time_syncs(node, STATE, first_us, sync_us, count=1), on_synced)
 
+    def _schedule_watermark(self, node: Node, finish_write: Callable[[], None]) -> None:
+        """Complete a background write of the watermark, one sync after the log's current turn."""
+        incarnation = node.incarnation
+
+        def on_started() -> None:
+            if node.incarnation == incarnation:
+                is_slow = _WATERMARK_STEP in node.log_sync_steps
+                sync_us = self.random_int(*node.sync_us) if is_slow else 0
+                sync_us += node.watermark_stall_us
+                node.watermark_stall_us = 0
+                node.watermark_due_us = node.runners[Local.LOG].busy_until + sync_us
+                self._watch_for_stall(node, WATERMARK, sync_us)
+                self.at(node.watermark_due_us, on_synced)
+
+        def on_synced() -> None:
+            try:
+                if node.incarnation == incarnation:
+                    finish_write()
+            except PowerLossError:
+                self.crash(node.name)
+
+        self.after(0, on_started)  # The duration of the turn is known only after it.
+
     def _time_syncs(
         self, node: Node, part: str, first_us: int, sync_us: tuple[int, int], count: int
     ) -> int:
         """Return how long `count` syncs take that start now, and let the watchdog see a stall."""
         total_us = first_us + sum(self.random_int(*sync_us) for _ in range(count - 1))
-        if total_us > STALL_US:
-            report = partial(self._report_stall, node, node.incarnation, part)
-            self.after(STALL_US, partial(report, is_stalled=True))
-            self.after(total_us, partial(report, is_stalled=False))
+        self._watch_for_stall(node, part, total_us)
         node.writes[part] += 1
         if node.checkpoint_interval and node.writes[part] % node.checkpoint_interval == 0:
             total_us += sum(self.random_int(*sync_us) for _ in range(_SYNCS_PER_CHECKPOINT))
         return total_us
 
+    def _watch_for_stall(self, node: Node, part: str, duration_us: int) -> None:
+        if duration_us > STALL_US:
+            report = partial(self._report_stall, node, node.incarnation, part)
+            self.after(STALL_US, partial(report, is_stalled=True))
+            self.after(duration_us, partial(report, is_stalled=False))
+
     def _report_stall(self, node: Node, incarnation: int, part: str, *, is_stalled: bool) -> None:
         if node.incarnation == incarnation:
             parts = node.stalled_parts
             (parts.add if is_stalled else parts.discard)(part)
-            first_part = next((each for each in VITAL_PARTS if each in parts), "")
+            reported = {LOG if each == WATERMARK else each for each in parts}
+            first_part = next((each for each in VITAL_PARTS if each in reported), "")
             self.deliver(node.name, _CONSENSUS, StallChanged(first_part))
 
     def crash(self, name: str) -> None:
@@ -560,6 +592,8 @@ class World(AdminMixin, Network):
             count = sum(step in node.log_sync_steps for step in steps)
             duration_us = self._time_syncs(node, LOG, node.disk.sync_us, node.sync_us, count)
             node.stall_us = 0
+            if _WATERMARK_STEP in steps:  # It has waited for any background write.
+                duration_us = max(duration_us, node.watermark_due_us - self.now_us)
             for other in node.runners.values() if is_inline else ():
                 other.busy_until = max(other.busy_until, self.now_us + duration_us)
         runner.busy_until = self.now_us + duration_us + runner.slow_us

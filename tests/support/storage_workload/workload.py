@@ -8,8 +8,8 @@ called marks, to a file; see marks.py.
 
 MODE is one of these values:
 
-    concurrent   state.db commits in the background while the log actor works, as in a node.
-    sequential   Each commit is awaited, so that the order of system calls is reproducible.
+    concurrent   state.db and the watermark are written while the log actor works, as in a node.
+    sequential   Each write is awaited, so that the order of system calls is reproducible.
     unsynced     log.db does not sync its commits. The tests must detect this deliberate bug.
 """
 
@@ -156,6 +156,7 @@ class Workload:
         self.dispatched_index = meta.applied_index
         self.durable_index = meta.applied_index
         self.persist_id = 0
+        self._durable_watermark = watermark
 
     def mark(self, mark: Mark) -> None:
         os.write(self._marks, pack(mark))
@@ -290,9 +291,9 @@ class Workload:
         """Let the log actor persist one batch, with a mark before and after."""
         self.mark(PersistStarted(self.log_state()))
         self.log.handle(list(messages), self.instant())
-        watermark = self.watermark_store.read()
-        assert watermark is not None
-        self.mark(PersistCompleted(self.log_state(), watermark))
+        if self._is_sequential or not self.watermark_store.is_writing():
+            self._durable_watermark = self.watermark_store.read()
+        self.mark(PersistCompleted(self.log_state(), self._durable_watermark))
 
     def acknowledge_recovered_log(self) -> None:
         """Acknowledge what the previous run left in the log, without writing anything new."""

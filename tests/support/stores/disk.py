@@ -30,7 +30,9 @@ _SYNC_STEPS = {LOG: "log.commit", STATE: "state.commit", WATERMARK: "watermark.w
 class UndoRecord(NamedTuple):
     """The previous content of a row, so that a write can be undone."""
 
-    kind: str  # "entry", "hard" (the hard state), "slot", "version", "session" or "meta".
+    kind: (
+        str  # "entry", "hard" (the hard state), "slot", "started", "version", "session" or "meta".
+    )
     row_id: Any
     old_value: Any  # None if the row did not exist.
 
@@ -119,6 +121,8 @@ class SimDisk:
         if WATERMARK in parts:
             # Each slot holds a sequence number and a watermark, or None if it is invalid.
             self.slots: list[tuple[int, Watermark] | None] = [None, None]
+            # The content of a slot that is being written in the background.
+            self.started_slot: tuple[int, Watermark] | None = None
         if STATE in parts:
             self.state = StateFile()
             self.staged: StateFile | None = None  # A snapshot that is being received.
@@ -184,7 +188,8 @@ class SimDisk:
         """Simulate a power loss.
 
         With `rng`, an unfinished turn keeps a random prefix of its commits, and a watermark slot
-        that was being written may be torn. Without `rng`, the turn keeps all of its commits.
+        that was being written may be torn. A background write of a slot is lost, torn or kept.
+        Without `rng`, the turn keeps all of its commits, and a background write is lost.
         """
         self._undo(self.undo)
         self.undo.clear()
@@ -196,6 +201,10 @@ class SimDisk:
         if rng is not None:
             for part in sorted(self._in_flight):
                 self._interrupt_commits(self._in_flight[part], rng)
+            if started := self.started_slot:
+                slot = started[0] % 2
+                self.slots[slot] = rng.choice((self.slots[slot], None, started))
+        self.started_slot = None
         self._in_flight.clear()
         self.injector = FaultInjector()
 
@@ -214,6 +223,8 @@ class SimDisk:
                     self.hard_state = old_value
                 case "slot":
                     self.slots[row_id] = old_value
+                case "started":
+                    self.started_slot = old_value
                 case "entry":
                     _restore_row(self.entries, row_id, old_value)
 

@@ -1,6 +1,7 @@
 """The actors of a real node, with its files, sockets and certificates, share nothing else."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from queue import SimpleQueue
 from unittest.mock import Mock
@@ -21,8 +22,9 @@ from tests.support.certificates.ca_directory import CaFixture
 from tests.support.processes.ports import free_ports
 
 # The log and the state machine use the same disk, and their stores report to the main thread's
-# queue. The gateway and consensus check certificates against the same files.
-ENVIRONMENT = (DataDirectory, FileGuard, SimpleQueue, NodeCredentials)
+# queue. The gateway and consensus check certificates against the same files. All threads
+# refer to the interpreter's own state.
+ENVIRONMENT = (DataDirectory, FileGuard, SimpleQueue, NodeCredentials, ThreadPoolExecutor)
 
 
 def test_actors_share_only_their_environment(

@@ -16,20 +16,23 @@ class Watchdog:
     """The watched parts of one node."""
 
     def __init__(self) -> None:
-        self._busy_since_us: dict[str, Callable[[], int]] = {}
+        self._busy_since_us: dict[str, list[Callable[[], int]]] = {}
 
     def watch(self, part: str, busy_since_us: Callable[[], int]) -> None:
-        """Start watching a part.
+        """Start watching a part. One with several threads is stalled if any of them is.
 
         Args:
             part: One of `dkv_actors.core.health.PARTS`.
             busy_since_us: Returns when the part's current step began, in microseconds of monotonic
                 time, or 0 while it is idle. It must not block.
         """
-        self._busy_since_us[part] = busy_since_us
+        self._busy_since_us.setdefault(part, []).append(busy_since_us)
 
     def stalled(self) -> list[str]:
         """Return the stalled parts, in the order of `dkv_actors.core.health.PARTS`."""
         cutoff_us = monotonic_us() - STALL_US
-        watched = self._busy_since_us
-        return [part for part in PARTS if part in watched and 0 < watched[part]() < cutoff_us]
+        return [
+            part
+            for part in PARTS
+            if any(0 < since_us() < cutoff_us for since_us in self._busy_since_us.get(part, ()))
+        ]

@@ -251,7 +251,10 @@ class Node:
     def _register_with_watchdog(self) -> None:
         """Register everything that can hang with the watchdog."""
         watch = self._network.loop.watchdog.watch
+        watermark = self._directory.watermark
+        assert watermark is not None
         watch(health.LOG, self._log_busy_since_us)
+        watch(health.LOG, lambda: watermark.busy_since_us)
         watch(health.STATE, lambda: self._directory.state.busy_since_us)
         watch(health.SNAPSHOT, self._directory.snapshot_busy_since_us)
         watch(health.LOG_OUTPUT, lambda: self._log_handler.busy_since_us)

@@ -212,6 +212,7 @@ class DataDirectory:
         path: The directory's path.
         guard: Detects when another process deletes or replaces the open files.
         log: The log store, once `log_store` has opened it.
+        watermark: The watermark store, once `watermark_store` has opened it.
 
     Raises:
         FatalError: The directory cannot be created or written, or is in use.
@@ -236,6 +237,7 @@ class DataDirectory:
         self._deletions: list[Future[None]] = []
         self._deleting_since_us = 0
         self.log: SqliteLogStore | None = None
+        self.watermark: FileWatermarkStore | None = None
         try:
             # Owners change for harmless reasons in containers, which must not cost a node its data.
             if not has_log(directory):
@@ -290,9 +292,9 @@ class DataDirectory:
 
     def watermark_store(self) -> FileWatermarkStore:
         """Open or create the watermark file."""
-        watermark_store = FileWatermarkStore(self.path / "watermark")
+        self.watermark = FileWatermarkStore(self.path / "watermark")
         self.guard.add(self.path / "watermark")
-        return watermark_store
+        return self.watermark
 
     def disk_space(self, log: Callable[[LogLine], None]) -> FileDiskSpace:
         """Return a free-space monitor that reports problems to `log`."""

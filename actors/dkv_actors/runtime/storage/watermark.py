@@ -19,10 +19,12 @@ have reached. If a member later has a shorter log, its data directory was replac
 
 import os
 import struct
+from concurrent.futures import Future, ThreadPoolExecutor
 from errno import ENOSPC
 from hashlib import blake2b
 from pathlib import Path
 
+from dkv._host.clock import monotonic_us
 from dkv._host.disk import sync_data, sync_file
 from dkv._host.files import exists, is_same_file, sync_directory
 from dkv_actors.core.log_store import Watermark
@@ -38,11 +40,18 @@ _ACK = struct.Struct(">qq")
 
 
 class FileWatermarkStore:
-    """A `WatermarkStore` backed by a file, which is created if necessary."""
+    """A `WatermarkStore` backed by a file, which is created if necessary.
+
+    Attributes:
+        busy_since_us: The monotonic time at which the unfinished background write began, or 0.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._sequence = 0
+        self._writer = ThreadPoolExecutor(1, "watermark")  # Its thread starts on first use.
+        self._background_write: Future[None] | None = None
+        self.busy_since_us = 0
         try:
             self._directory_stat = os.stat(path.parent)
             self._open()
@@ -60,6 +69,7 @@ class FileWatermarkStore:
 
     def read(self) -> Watermark | None:
         """Return the watermark from the newest intact slot, or None if neither is intact."""
+        self._await_background_write()
         slots = [slot for slot in map(self._read_slot, (0, 1)) if slot is not None]
         if not slots:
             return None
@@ -82,6 +92,34 @@ class FileWatermarkStore:
 
     def write(self, watermark: Watermark) -> None:
         """Overwrite the older slot and sync it. Raises `FatalError` if the disk fails."""
+        self._await_background_write()
+        self._write_slot(watermark)
+
+    def start_write(self, watermark: Watermark) -> None:
+        """Like `write`, but on the store's own thread."""
+        self._await_background_write()
+        self._background_write = self._writer.submit(self._write_in_background, watermark)
+
+    def is_writing(self) -> bool:
+        """Return whether a background write is unfinished. Raises `FatalError` if it has failed."""
+        if self._background_write is not None and self._background_write.done():
+            self._await_background_write()
+        return self._background_write is not None
+
+    def _await_background_write(self) -> None:
+        # A failed write is kept, because a later sync can succeed although the data is lost.
+        if self._background_write is not None:
+            self._background_write.result()
+            self._background_write = None
+
+    def _write_in_background(self, watermark: Watermark) -> None:
+        self.busy_since_us = monotonic_us()
+        try:
+            self._write_slot(watermark)
+        finally:
+            self.busy_since_us = 0
+
+    def _write_slot(self, watermark: Watermark) -> None:
         self._sequence += 1
         header = _HEADER.pack(
             _MAGIC,
@@ -111,7 +149,8 @@ class FileWatermarkStore:
         return exists(directory) and os.path.samestat(directory.stat(), self._directory_stat)
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the file, after waiting for any background write."""
+        self._writer.shutdown()
         os.close(self._file)
 
 

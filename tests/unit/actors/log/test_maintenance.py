@@ -1,31 +1,41 @@
 """The log actor's periodic maintenance, and its prediction of which batches will be slow.
 
-Maintenance checks the free disk space and updates the watermark.
+Maintenance checks the free disk space, updates the watermark and shrinks the log's file.
 """
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
-from dkv._limits import KIB, MS
+from dkv._errors import ExitCode, FatalError
+from dkv._limits import KIB, MS, SECOND
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.log_store import Watermark
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.entries import EntryKind, create_entry, entry_position
 from dkv_actors.core.messages.messages import (
     AppliedUpTo,
+    CheckDisk,
     DiskPressure,
     DiskSpaceChanged,
     Fetch,
     Persist,
+    Persisted,
+    Stop,
 )
 from dkv_actors.log.log import IDLE_MAINTENANCE_INTERVAL_US, MAINTENANCE_INTERVAL_US, Log
 from tests.support.actors.sample_log import GENESIS, HARD_STATE
 from tests.support.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
+from tests.support.stores.disk import WATERMARK
 
 
 class LogHarness:
-    """A log actor on a fast simulated disk that has just run its maintenance."""
+    """A log actor on a fast simulated disk that has just run its maintenance.
+
+    A background write of the watermark ends only with `finish_watermark`.
+    """
 
     def __init__(self) -> None:
         self.disk = SimDisk()
@@ -35,9 +45,23 @@ class LogHarness:
         store = MemoryLogStore(self.disk)
         last = entry_position(GENESIS)
         store.create(HARD_STATE, [GENESIS])
-        stores = store, MemoryWatermarkStore(self.disk), MemoryDiskSpace(self.disk)
+        self._started_writes = []
+        watermark_store = MemoryWatermarkStore(self.disk, self._started_writes.append)
+        stores = store, watermark_store, MemoryDiskSpace(self.disk)
         self.log = Log(*stores, HARD_STATE, Watermark(*last, 0, 0), last, (), (), Counters())
         self.handle(self.next_persist())
+        self.finish_watermark()
+
+    def finish_watermark(self) -> None:
+        self._started_writes.pop()()
+
+    @property
+    def stored_watermark(self) -> Watermark:
+        return self.disk.watermarks()[-1]
+
+    def maintain(self, *messages: Any) -> list[Any]:
+        self.now_us = self.log.deadline
+        return self.handle(*messages)
 
     def next_persist(self, size: int = 0) -> Persist:
         index = self._last_entry.index + 1
@@ -63,11 +87,63 @@ def test_maintenance_advances_watermark_then_goes_idle() -> None:
         2,
         MAINTENANCE_INTERVAL_US,
     )
-    for _ in range(2):
-        harness.now_us = harness.log.deadline
-        harness.handle()
-    assert harness.log.status().watermark_index == 3
+    harness.maintain()
+    harness.finish_watermark()
+    harness.maintain()
+    assert harness.log.status().watermark_index == harness.stored_watermark.index == 3
     assert harness.log.deadline == harness.now_us + IDLE_MAINTENANCE_INTERVAL_US
+
+
+def test_writes_are_acknowledged_while_the_watermark_is_being_written() -> None:
+    harness = LogHarness()
+    for _ in range(3):
+        assert Persisted in map(type, harness.maintain(harness.next_persist(), CheckDisk()))
+    assert harness.stored_watermark.index == 2
+    for index in (3, 5):  # The indexes that it has missed meanwhile take one more write.
+        harness.finish_watermark()
+        assert harness.stored_watermark.index == index
+        harness.maintain()
+
+
+def test_vote_and_stop_wait_for_the_watermark_that_is_being_written() -> None:
+    harness = LogHarness()
+    harness.maintain(harness.next_persist())
+    harness.handle(replace(harness.next_persist(), term=1, voted_for=7))
+    assert [(mark.index, mark.voted_for) for mark in harness.disk.watermarks()] == [(3, 0), (4, 7)]
+    harness.maintain(replace(harness.next_persist(), term=1, voted_for=7))
+    harness.handle(replace(harness.next_persist(), term=1, voted_for=7), Stop())
+    assert [mark.index for mark in harness.disk.watermarks()] == [5, 6]
+
+
+@pytest.mark.parametrize("next_turn", ["maintenance", "entry", "vote"])
+def test_failed_watermark_ends_the_next_turn_even_if_the_disk_recovers(next_turn: str) -> None:
+    harness = LogHarness()
+    harness.maintain()
+    harness.maintain(CheckDisk())  # Even an idle node soon looks at the outcome.
+    assert harness.log.deadline == harness.now_us + MAINTENANCE_INTERVAL_US
+    harness.disk.fail_sync(WATERMARK)
+    harness.finish_watermark()
+    harness.disk.injector.fail_next = ""
+    persist = replace(harness.next_persist(), term=int(next_turn == "vote"))
+    with pytest.raises(FatalError) as caught:
+        harness.maintain() if next_turn == "maintenance" else harness.handle(persist)
+    assert caught.value.exit_code is ExitCode.DISK_UNWRITABLE
+
+
+def test_log_shrinks_once_in_30_seconds_of_steady_writes() -> None:
+    harness = LogHarness()
+    harness.maintain()
+    idle_us = harness.now_us
+    shrunk_after_s = []
+
+    def shrink() -> bool:
+        shrunk_after_s.append((harness.now_us - idle_us) // SECOND)
+        return True
+
+    with patch.object(MemoryLogStore, "shrink", side_effect=shrink):
+        while harness.now_us < 70 * SECOND:
+            harness.maintain(harness.next_persist())
+    assert shrunk_after_s == [30, 60]
 
 
 @pytest.mark.parametrize(("size", "writes"), [(0, 17), (128 * KIB, 1)])

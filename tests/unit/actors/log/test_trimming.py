@@ -144,10 +144,12 @@ def test_trimming_corrupt_entry_is_a_storage_fault(
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("is_idle", [True, False], ids=["no more entries", "small entries"])
-def test_trim_releases_disk_space(tmp_path: Path, is_idle: bool) -> None:
+@pytest.mark.parametrize("situation", ["idle", "busy", "busy and short of space"])
+def test_trim_releases_disk_space(tmp_path: Path, situation: str) -> None:
     log_store = SqliteLogStore(tmp_path / "log.db")
     disk = SimDisk()
+    if situation == "busy and short of space":
+        disk.available_bytes = 200 * MIB
     entries = build_entries()
     log_store.create(HARD_STATE, entries)
     log_store.preallocate_wal(MIB)
@@ -172,13 +174,13 @@ def test_trim_releases_disk_space(tmp_path: Path, is_idle: bool) -> None:
     log.handle([next_persist(MIB) for _ in range(10)], Instant(0, 0))
     log.handle([AdvanceBase(len(entries) - 1)], Instant(0, 0))
     assert 10 * MIB < log_store.stats().log_bytes < 23 * MIB
-    if is_idle:
+    if situation == "idle":
         while log.deadline < 1_000 * MS:
             log.handle([], Instant(log.deadline, 0))
     else:
         for now_us in range(0, 3_000 * MS, 100 * MS):
             log.handle([next_persist(100)], Instant(now_us, 0))
-    assert log_store.stats().log_bytes < 5 * MIB
+    assert (log_store.stats().log_bytes < 5 * MIB) == (situation != "busy")
     assert list(log_store.entries(1, len(entries))) == entries[last.index + 9 :]
     log_store.close()
 

@@ -4,8 +4,12 @@ Writes to the watermark file alternate between two slots, so that one slot alway
 write.
 """
 
+import errno
 from collections.abc import Callable
 from pathlib import Path
+from random import Random
+from threading import Event
+from unittest.mock import patch
 
 import pytest
 
@@ -27,6 +31,7 @@ from tests.support.stores import (
     PowerLossError,
     SimDisk,
 )
+from tests.support.waiting import wait_until
 
 # The fields are a committed entry's index, term and checksum, the current term, the vote, and
 # optionally the index that each member has acknowledged.
@@ -176,6 +181,50 @@ def test_a_power_cut_during_a_write_leaves_the_older_slot() -> None:
     with pytest.raises(PowerLossError):
         watermark_store.write(NEW)
     assert MemoryWatermarkStore(disk).read() == OLD
+
+
+def test_a_power_cut_loses_tears_or_keeps_a_background_write() -> None:
+    outcomes = set()
+    for seed in range(20):
+        disk = SimDisk()
+        watermark_store = MemoryWatermarkStore(disk, lambda _finish: None)
+        watermark_store.write(OLD)
+        watermark_store.write(NEW)
+        watermark_store.start_write(NEWEST)
+        disk.lose_unsynced(Random(seed))
+        outcomes.add(tuple(disk.watermarks()))
+    assert outcomes == {(OLD, NEW), (NEW,), (NEW, NEWEST)}
+
+
+def test_write_follows_a_background_write_in_the_other_slot(harness: WatermarkHarness) -> None:
+    watermark_store = harness.open()
+    watermark_store.start_write(OLD)
+    watermark_store.write(NEW)
+    assert not watermark_store.is_writing()
+    assert harness.open().read() == NEW
+    harness.tear(0)
+    assert harness.open().read() == OLD
+
+
+def test_hung_background_write_is_visible_and_its_failure_is_final(tmp_path: Path) -> None:
+    watermark_store = FileWatermarkStore(tmp_path / "watermark")
+    may_fail = Event()
+
+    def sync_data(_file: int) -> None:
+        may_fail.wait(60)
+        raise OSError(errno.EIO, "Input/output error")
+
+    with patch("dkv_actors.runtime.storage.watermark.sync_data", sync_data):
+        watermark_store.start_write(OLD)
+        wait_until(lambda: watermark_store.busy_since_us, "the write has begun")
+        assert watermark_store.is_writing()
+        may_fail.set()
+        wait_until(lambda: not watermark_store.busy_since_us, "the write has ended")
+    for call in (lambda: watermark_store.write(NEW), watermark_store.is_writing):
+        with pytest.raises(FatalError, match="watermark: Input/output error") as caught:
+            call()
+        assert caught.value.exit_code is ExitCode.DISK_UNWRITABLE
+    watermark_store.close()
 
 
 GENESIS = genesis(ClusterSeed(b"", "", ("n1",)))
