@@ -3,6 +3,19 @@
 Each transaction appends some jobs and advances the source's progress key, on the condition that no
 other import has written to the queue meanwhile. If one has, the rest is planned again. The same
 transaction records each job whose unique name is taken, so that a later import tries it again.
+Deleting that record gives the job up.
+
+The jobs keep their order, ids, due times, failures and last errors. These cases are special:
+
+- A running job waits. Its earlier crashes count as failures, but this interruption does not.
+  A request to run it again is dropped, because it runs again anyway.
+- A retry that waits under a claim, instead of having a due time, is available at once.
+- A dead letter keeps its attempts and reason, and belongs to its queue even under another prefix.
+- A job whose id is in the queue is left out. Jobs of two clusters share an id only if they were put
+  with the same unique name, at the same revision.
+- A pause that has not ended is copied, unless the queue is paused, or was resumed after it began.
+- Below feature level 7, delayed, unique and retried jobs are refused. The others are added, and a
+  repeat at that level adds the rest.
 """
 
 import asyncio
@@ -77,7 +90,12 @@ class _JobBatch:
 
 
 class QueueImporter:
-    """Imports one queue."""
+    """Imports one queue.
+
+    A later export of the same queue adds only its new jobs. They can be told from the old ones if
+    the earlier export had at most 256 jobs, or if jobs were only added in between. Otherwise, those
+    whose ids lie among the earlier ones are in doubt (see `DoubtfulJobs`).
+    """
 
     def __init__(self, kv: AsyncClient, source: SourceQueue, options: QueueImportOptions) -> None:
         self._kv = kv

@@ -1,7 +1,11 @@
 """Set aside the keys of work queues, which an import must not write as they are.
 
 A queue's order, and what belongs to each job, are known only when all its keys have been read.
-Until then the keys stay in memory, and the values in a temporary file.
+Until then the keys stay in memory, at about 400 bytes per job, and the values in a temporary file.
+So no job is written until a pipe has ended, and none at all if it turns out to be invalid.
+
+A key whose name no queue would give it, such as `ci/.jobs/build.yml`, is imported like any key.
+The progress keys of earlier imports are never imported.
 """
 
 import re

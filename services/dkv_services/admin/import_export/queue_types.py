@@ -7,14 +7,18 @@ from enum import StrEnum
 
 
 class DoubtfulJobs(StrEnum):
-    """What to do with jobs that an import of another export may have added."""
+    """What to do with jobs that an import of another export may have added.
+
+    `SKIP` also leaves out an old job that the earlier import never added, such as a dead letter
+    that has been retried since, or a job that an unfinished import had not reached.
+    """
 
     SKIP = "skip"
     ADD = "add"
 
 
 class JobCounts:
-    """What has become of the jobs of all queues.
+    """What has become of the jobs of all queues. The JSON output has them in `jobs`, not in `put`.
 
     Attributes:
         added: The number of jobs that were appended, or would be in a dry run.
