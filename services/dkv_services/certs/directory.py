@@ -3,7 +3,7 @@
     authority.key            The CA's secret key.
     trust                    The public keys of the CA and the server.
     server.cert, server.key  The credentials that all nodes present to clients.
-    NAME.cert, NAME.key      The credentials of a node or client.
+    NAME.cert, NAME.key       The credentials of a node or client. A ":" in NAME becomes "%3A".
     revoked                  The revocations made with `dkvctl certs revoke`.
     rotation, *.key.next     The progress of a CA rotation, and the keys that it has yet to install.
     retired/                 The files of earlier CAs, which nothing reads.

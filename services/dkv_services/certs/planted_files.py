@@ -1,4 +1,10 @@
-"""Keep a CA from adopting files that another user has planted in a directory such as /tmp."""
+"""Keep a CA from adopting files that another user has planted in a directory such as /tmp.
+
+Like every command that writes there, it trusts root, the user who ran `sudo`, the owner of the
+shared directory, and the user to whom the file system gives new files. When root restores a node,
+it also trusts the owner of the node's key. Data directories that already have data are not checked,
+because owners change in containers.
+"""
 
 from pathlib import Path
 

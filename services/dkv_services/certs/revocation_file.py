@@ -1,6 +1,9 @@
 """The file `revoked` in the CA's directory, which keeps revoked keys from being certified again.
 
-Each line is `NAME SERIAL KEY`, where KEY is the public key in hex, or `-` if it is unknown.
+Each line is `NAME SERIAL KEY`. SERIAL is the Unix time in milliseconds up to which NAME's
+certificates are revoked. KEY is the public key in hex, or `-` if it is unknown.
+
+The cluster keeps its own copy of a revocation for ten years, the longest life of a certificate.
 """
 
 import re

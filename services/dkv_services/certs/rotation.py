@@ -11,8 +11,19 @@ Invariants:
 - The new CA certifies only new keys. No step needs a secret of the old CA.
 - A revoked certificate is not reissued, because a new serial would undo its revocation.
 - Running an interrupted step again completes it.
+- A foreign CA that a node trusts through `--etcd-client-ca` is left alone.
 
-`dkv_services.admin.rotation_check` decides whether the cluster is ready for a step.
+`dkv_services.admin.rotation_check` decides whether the cluster is ready for a step. Clients go
+before nodes, because a client's new certificate proves that it has the new server key.
+
+A link between nodes dials all of a member's announced keys at once, and keeps the connection that
+works. Trying them in turn would abort handshakes, so a slow link might never connect. A member that
+has switched records its new key, which ends the old one. A key also ends when its CA leaves the
+trust file. The cluster id survives, because it depends on the trust domain and not on the CA.
+
+CAs and next keys do not travel through the Raft log: a member that was down could not connect to
+fetch them, and a stolen admin key could install a CA. Nor does the old CA sign the new one, or a
+lost key could not be replaced.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,4 +1,26 @@
-"""Restore a member from a verified backup."""
+"""Restore a member from a verified backup.
+
+Only one member is restored, with a random restore id in the cluster's seed. The rest is the
+ordinary bootstrap: the others start empty, adopt that seed, and receive the state as a snapshot.
+Nothing is served until all have it. The price is that the state is written twice in sequence, and
+that a data directory lost between the first election and the end of the bootstrap takes another
+restore.
+
+A member of another cluster never adopts a seed, and every initial member must vote. So one
+surviving initial member blocks a restore that would discard its data, and two restores block each
+other. Members that were added later do not vote, and must be stopped by hand. The restored member
+accepts the initial members' certificates even if the backup revokes them, because only a running
+cluster could undo that.
+
+These alternatives were rejected:
+
+- Restoring every member, as etcd does. Each would need the decryption key. To agree on a point in a
+  growing repository, they would need a stored plan, and thus write access.
+- Restoring a cluster of one, and adding members. It could serve beside the old cluster's survivors,
+  and acknowledge writes that are on one disk.
+- Loading the backup into a running cluster, as rqlite does. An empty cluster would serve clients
+  until then.
+"""
 
 import secrets
 from collections.abc import Iterator

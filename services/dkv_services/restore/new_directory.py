@@ -2,19 +2,33 @@
 
 The new cluster's id includes a random restore id, so members of other clusters never talk to it.
 The restored log starts after the backup's last entry, as if it had been compacted. The other
-members start empty, and therefore receive the state as a snapshot (docs/decisions/backup.md).
+members start empty, and therefore receive the state as a snapshot (see `member`).
 
 The state is restored as follows:
 
 * Keys, users, roles and certificate revocations are restored.
-* Leases are restored with their full TTL. Those that keep their keys still do, unless the new
-  cluster starts below feature level 7. Its members determine that level, not the backup.
+* The long history is restored, unless the new cluster has it turned off, or starts below feature
+  level 8. Its members determine that level, not the backup.
+* Leases that have keys are restored with their full TTL, or with 60 s if they ended before the
+  backup agent saw them. Others expire, and keys that were attached after the backup are gone.
+  Leases that keep their keys still do, unless the new cluster starts below feature level 7.
 * Sessions are not restored, and their clients get `session_lost`: the responses since the backup
   are gone, so retries could not be deduplicated. New session ids come from a range that no other
   cluster uses, derived from its id and a random number that the first leader chooses.
 * The revision jumps ahead, because revisions serve as fencing tokens and the old cluster may have
-  issued many since the backup. This module makes only a provisional jump, because the cluster may
-  start much later. The final revision is derived later, from the first leader's clock.
+  issued many since the backup. This module makes only a provisional jump, because the cluster
+  may start much later. The final revision is derived later, from the first leader's clock.
+
+That clock's error must be much smaller than the time since the previous restore. If the clock
+yields less than the backup's revision, or is past 2088, the revision grows by at least a billion
+instead. It may then stay below those of a previous restore.
+
+The revisions that the jump skips are *lost*, and do not count towards `dkvctl compact --keep`:
+
+* A read or watch from a revision in the backup succeeds, and so does a watch from the next.
+* A read at a lost revision fails with `compacted`. So does a watch that resumes after one, and any
+  cursor or page token of the old cluster.
+* A compaction at a lost revision compacts up to the backup's revision.
 """
 
 from collections.abc import Iterable

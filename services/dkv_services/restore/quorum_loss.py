@@ -10,6 +10,29 @@ and there is no way to know how many there were.
 
 The backup is restored as a new cluster. Forcing a survivor to elect itself, as etcd's
 `--force-new-cluster` does, would keep the cluster id, and so trust an old member that comes back.
+
+Old copies of data directories must be recovered in the same way. Starting them is a *rollback*,
+which reuses revisions and fencing tokens. That of one member goes undetected only if:
+
+- No reachable member knows of the missing writes. One that returns with them exits with code 18.
+- The copy lacks only about the last second before the leader failed.
+- The copy lacks only a vote, so that the node could vote twice.
+- The cluster has one member.
+
+If all members are rolled back, dkv's clients notice when they reconnect, even if the cluster has
+passed their revision again. `Cache` and `Discovery` warn, and are stale until they have reloaded.
+But a bare revision does not say which history it came from, so these are not protected:
+
+- The watches of etcd clients, and any watch that is started from an earlier `revision`. They wait
+  for that revision, and miss the changes before it.
+- An `expected` revision, a read at a revision, or a paginated read that spans the rollback.
+- A watch that is resumed from a cursor that is more than 256 elections old.
+- A recipe that has read its keys but does not watch them yet, if the cluster is back within the
+  client's timeout.
+- `Cache.wait_for_revision`, until the cache has reconnected. `Cache.sync` is safe.
+
+If running machines are rolled back with their memory, the leader may go on without an election.
+Clients then notice only if they reconnect before the log has regained its length.
 """
 
 from collections.abc import Iterator, Sequence

@@ -3,6 +3,19 @@
 A restore reads its source twice: first to verify it, then to write the data directory. Whatever
 cannot be read twice is kept in an anonymous temporary file. That file is on the data volume,
 because a container often has little or no other writable space.
+
+A snapshot of etcd is converted as it is read, with a warning for each of these changes:
+
+- The history starts after the last revision that changed more than 4,096 keys.
+- Values and leases above the default limits are restored. Such a lease cannot grow, and its keys
+  are deleted in batches, later than the revision that `LeaseRevoke` returns.
+- A negative lease id is replaced, so its keys expire unless the new id is renewed.
+- Users, roles and permissions that dkv does not allow are omitted. A role with a reserved name
+  becomes NAME-custom, and only the user NAME keeps a role @NAME.
+- A password with a bcrypt cost above 12 must be set again.
+
+The conversion fails at a key above 4 KiB, a value above 16 MiB, more than 4,096 current keys from
+one transaction, or too many leases, users or roles.
 """
 
 import shutil
@@ -47,10 +60,14 @@ class RestoreSource(NamedTuple):
     Attributes:
         url: A repository, a snapshot, or "-" for standard input.
         identities: The private keys, if the backup is encrypted.
-        target: The point in a repository.
-        timeline: The abbreviated cluster id in a repository.
+        target: The point in a repository. It never splits a transaction. A time after the last
+            write is refused, because an idle cluster looks like a stopped agent.
+        timeline: The abbreviated cluster id in a repository. If a related timeline may have newer
+            writes, `target` must name a point too. A point selects a timeline by itself only if all
+            timelines are related (see `dkv_services.backup.ancestry`).
         skip_hash_check: Accept an etcd database that has no hash.
         keep_revision: Continue at the snapshot's revision, because no write has followed it.
+            A repository may lack the last writes, and so refuses this.
         timeline_check: Protects newer writes from an unattended restore. None for an attended one.
     """
 

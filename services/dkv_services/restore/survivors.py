@@ -2,6 +2,9 @@
 
 These functions replay temporary copies, so the originals stay unmodified. They make the copies in
 the directory `scratch`.
+
+A directory that is corrupt, has diverged or needs a newer dkv stops a recovery, because it might
+hold the newest data. The operator then selects another, and leaves out any that cannot be read.
 """
 
 import shutil
