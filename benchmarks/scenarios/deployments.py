@@ -7,26 +7,18 @@ release comes from git.
 """
 
 import argparse
-import os
-import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from itertools import count, islice
 from pathlib import Path
-from statistics import median
 
 from benchmarks.harness import cleanup, machine
-from dkv.client import Do
+from benchmarks.harness.release import HEADINGS, VALUE, Release, compare
 from tests.support.processes import releases
-from tests.support.processes.cluster import Cluster
 
 _DEPLOYED_FILES = 2_000
 _OTHER_VERSIONS = 190_000  # With the prefixes' own, just below what the default history keeps.
 _HISTORY_ROUNDS = 3  # The versions of each key whose history is read.
-_VALUE = "v" * 200
-_DKVCTL = "from dkv_cli.ctl.main import main; main()"
 _TIMED_DIFF = """
 import sys, time, dkv
 with dkv.Client(timeout=600) as kv:
@@ -37,59 +29,11 @@ with dkv.Client(timeout=600) as kv:
 """
 
 
-class Release:
-    """A node, and the programs of the same source tree."""
-
-    def __init__(self, stack: ExitStack, directory: Path, source: Path) -> None:
-        directory.mkdir()
-        cluster = stack.enter_context(Cluster(directory, 1, options=["--quota=0"]))
-        releases.use_source(cluster, source)
-        self.kv = stack.enter_context(cluster.serve().client(timeout=600))
-        self._environment = os.environ | {
-            "PYTHONPATH": releases.python_path_for(source),
-            "PYTHONSAFEPATH": "1",
-            "DKVCTL_ENDPOINT": cluster.endpoints()[0],
-            **{
-                f"DKVCTL_{name.upper()}": str(path)
-                for name, path in cluster.client_options().items()
-            },
-        }
-
-    def python(self, *arguments: object) -> str:
-        command = [sys.executable, "-c", *map(str, arguments)]
-        result = subprocess.run(
-            command, env=self._environment, capture_output=True, text=True, check=False
-        )
-        assert result.returncode == 0, result.stderr
-        return result.stdout
-
-    def ctl(self, line: str) -> float:
-        """Run dkvctl, and return the seconds from its start to its exit."""
-        start_s = time.perf_counter()
-        self.python(_DKVCTL, *line.split())
-        return time.perf_counter() - start_s
-
-    def put_all(self, keys: Iterable[str], value: str = _VALUE) -> int:
-        """Put the keys, and return the last revision."""
-        puts = (Do.put(key, value) for key in keys)
-        while batch := list(islice(puts, 100)):
-            revision = self.kv.txn(then=batch).store_revision
-        return revision
-
-
-def _compare(name: str, rounds: int, measure: Callable[[], tuple[float, float]]) -> None:
-    measure()  # Warms up the caches of bytecode and files.
-    pairs = [measure() for _ in range(rounds)]
-    ours_s, yardstick_s = map(median, zip(*pairs, strict=True))
-    ratio = median(ours / yardstick for ours, yardstick in pairs)
-    print(f"{name:60} {ours_s:8.3f} s {yardstick_s:8.3f} s {ratio:7.3f}", flush=True)
-
-
 def _write_files(directory: Path, file_count: int) -> list[Path]:
     paths = [directory / f"{number // 100:04}" / f"{number:06}" for number in range(file_count)]
     for path in paths:
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(_VALUE)
+        path.write_text(VALUE)
     return paths
 
 
@@ -103,7 +47,7 @@ def _measure_apply(new: Release, old: Release, directory: Path, rounds: int) -> 
         arguments = f"{directory} --prefix deployed/"
         return new.ctl(f"apply {arguments} --yes"), old.ctl(f"import {arguments}")
 
-    _compare("apply of 2,000 files with 10 changes; previous import", rounds, measure)
+    compare("apply of 2,000 files with 10 changes; previous import", rounds, measure)
 
 
 def _measure_history(new: Release, rounds: int) -> None:
@@ -118,7 +62,7 @@ def _measure_history(new: Release, rounds: int) -> None:
         def measure(size: int = size) -> tuple[float, float]:
             return new.ctl(f"history --prefix {size}/"), new.ctl(f"get {size}/0")
 
-        _compare(f"history of {size:,} keys among other versions; get", rounds, measure)
+        compare(f"history of {size:,} keys among other versions; get", rounds, measure)
 
 
 def _measure_large(new: Release, old: Release, directory: Path, keys: int, rounds: int) -> None:
@@ -129,14 +73,14 @@ def _measure_large(new: Release, old: Release, directory: Path, keys: int, round
         return release.ctl(f"import {directory} --prefix large/")
 
     name = f"import of {keys:,} files; previous"
-    _compare(name, rounds, lambda: (import_files(new), import_files(old)))
+    compare(name, rounds, lambda: (import_files(new), import_files(old)))
 
     def diff(release: Release) -> float:
         revision = release.put_all(["large/0000/000001"], str(time.time()))
         return float(release.python(_TIMED_DIFF, revision - 1, "large/"))
 
     name = f"Client.diff of one change among {keys:,} keys; previous"
-    _compare(name, rounds, lambda: (diff(new), diff(old)))
+    compare(name, rounds, lambda: (diff(new), diff(old)))
 
     def revert(release: Release) -> float:
         names = [item.key.decode() for item in release.kv.list("large/", keys_only=True)]
@@ -144,7 +88,7 @@ def _measure_large(new: Release, old: Release, directory: Path, keys: int, round
         release.put_all(names, "changed")
         return release.ctl(f"revert --prefix large/ {before}")
 
-    _compare(f"revert of all {keys:,} keys; previous", rounds, lambda: (revert(new), revert(old)))
+    compare(f"revert of all {keys:,} keys; previous", rounds, lambda: (revert(new), revert(old)))
 
 
 def _measure_hot_key(new: Release, old: Release, versions: int, size: int, rounds: int) -> None:
@@ -164,7 +108,7 @@ def _measure_hot_key(new: Release, old: Release, versions: int, size: int, round
         return float(release.python(_TIMED_DIFF, revisions[release], prefix))
 
     name = f"Client.diff beside {versions:,} versions of {size:,} bytes; previous"
-    _compare(name, rounds, lambda: (diff(new), diff(old)))
+    compare(name, rounds, lambda: (diff(new), diff(old)))
 
 
 def main() -> None:
@@ -178,7 +122,7 @@ def main() -> None:
         previous = releases.extract_commit(releases.PREVIOUS_RELEASE, directory / "source")
         new = Release(stack, directory / "new", machine.ROOT)
         old = Release(stack, directory / "old", previous)
-        print(f"{'Measured; yardstick':60} {'measured':>10} {'yardstick':>10} {'ratio':>7}")
+        print(HEADINGS)
         _measure_apply(new, old, directory / "deployed", args.rounds)
         _measure_hot_key(new, old, 100_000, 8, args.rounds)
         _measure_hot_key(new, old, 100, 1_000_000, args.rounds)
