@@ -43,8 +43,10 @@ class DictStore:
         """Return the version with this id."""
         return self._versions[version_id]
 
-    def versions(self, ids: list[int], size: int) -> list[Version]:
+    def versions(self, ids: list[int], size: int | None) -> list[Version]:
         """Return the versions with these ids, until their sizes add up to `size` bytes."""
+        if size is None:
+            return list(map(self.version, ids))
         versions = []
         for version_id in ids:
             versions.append(self.version(version_id))

@@ -93,7 +93,7 @@ class _NoBufferReadStateStore(SqliteStateStore):
     """Cannot read versions that are not written yet."""
 
     def version(self, version_id: int) -> Version:
-        return next(self._select([version_id]))
+        return self._select([version_id])[0]
 
 
 class _NoDeleteStateStore(SqliteStateStore):

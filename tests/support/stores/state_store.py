@@ -104,8 +104,10 @@ class MemoryStateStore(MemoryStoreBase):
             raise self._corruption_error(f"version {version_id}")
         return version
 
-    def versions(self, ids: list[int], size: int) -> list[Version]:
+    def versions(self, ids: list[int], size: int | None) -> list[Version]:
         """Return the versions with these ids, until their sizes add up to `size` bytes."""
+        if size is None:
+            return list(map(self.version, ids))
         versions = []
         for version_id in ids:
             versions.append(self.version(version_id))

@@ -57,12 +57,13 @@ class VersionCache:
             self._add([version])
         return version
 
-    def get_many(self, ids: list[int], size: int, *, is_scan: bool = False) -> list[Version]:
+    def get_many(self, ids: list[int], size: int | None, *, is_scan: bool = False) -> list[Version]:
         """Return the versions with these distinct ids, in the same order.
 
         Args:
             ids: The version ids.
             size: The result may end early, but only once it holds at least this many bytes.
+                See `Store.versions` for None.
             is_scan: Whether the versions are part of a range, which may be larger than the cache.
         """
         if len(ids) == 1 and not is_scan:  # A watch usually reads one new version.

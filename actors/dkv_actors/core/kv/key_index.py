@@ -64,8 +64,11 @@ class KeyIndex:
         probe.key = key
         return probe.key if probe in self._shards[hash(key) % _SHARD_COUNT] else key
 
-    def visible_ids(self, keys: Iterable[bytes], snapshot_id: int) -> list[int]:
-        """Return each key's `latest_id`, up to the first key that is not live or is too new."""
+    def visible_ids(self, keys: Iterable[bytes], snapshot_id: int, size: int) -> list[int]:
+        """Return each key's `latest_id`, up to the first key that is not live or is too new.
+
+        The result also ends once the keys and values add up to `size` bytes.
+        """
         ids = []
         for key in keys:
             latest = self._shards[hash(key) % _SHARD_COUNT].get(key, ABSENT)
@@ -73,6 +76,9 @@ class KeyIndex:
             if version_id > snapshot_id or not latest & _FIELD_MASK:
                 break
             ids.append(version_id)
+            size -= len(key) + (latest >> _SIZE_SHIFT & _SIZE_MASK)
+            if size <= 0:
+                break
         return ids
 
     def __getitem__(self, key: bytes) -> int:

@@ -147,12 +147,13 @@ class Store(Protocol):
             FatalError: The version is missing or corrupt.
         """
 
-    def versions(self, ids: list[int], size: int) -> list[Version]:
+    def versions(self, ids: list[int], size: int | None) -> list[Version]:
         """Read many versions at once, which is faster than calling `version` for each.
 
         Args:
             ids: Version ids in any order.
-            size: Reading stops once the versions' `version_bytes` add up to this.
+            size: Reading stops once the versions' `version_bytes` add up to this. None reads all
+                of them, and is only for ids from the key index, which knows that they exist.
 
         Returns:
             The versions of the first one or more ids, in the same order.

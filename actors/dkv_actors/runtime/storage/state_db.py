@@ -18,8 +18,9 @@ Long operations process about `SLICE_BYTES` per call, so that they do not block 
 """
 
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
+from itertools import repeat
 from pathlib import Path
 from zlib import crc32
 
@@ -190,8 +191,10 @@ class SqliteStateStore:
         """Return the version with this id. Raises `FatalError` if it is missing or corrupt."""
         return self._new.versions.get(version_id) or self.versions([version_id], 1)[0]
 
-    def versions(self, ids: list[int], size: int) -> list[Version]:
+    def versions(self, ids: list[int], size: int | None) -> list[Version]:
         """Return the versions with these ids, until their sizes add up to `size` bytes."""
+        if size is None:
+            return self._fetch(ids)
         for count, version_id in enumerate(ids, 1):
             row_size = self._rows.size(version_id)
             if not row_size:
@@ -206,21 +209,36 @@ class SqliteStateStore:
         return self._fetch(self._rows.select(after, through, size))
 
     def _fetch(self, ids: list[int]) -> list[Version]:
-        """Return versions that are in `_rows`, from memory or from the file."""
+        """Return versions that are known to exist, from memory or from the file."""
         new = self._new.versions
         in_flight = self._in_flight.versions
-        stored = self._select([each for each in ids if each not in new and each not in in_flight])
+        if new.keys().isdisjoint(ids) and in_flight.keys().isdisjoint(ids):
+            return self._select(ids)
+        written = [each for each in ids if each not in new and each not in in_flight]
+        stored = iter(self._select(written))
         return [new.get(each) or in_flight.get(each) or next(stored) for each in ids]
 
-    def _select(self, ids: list[int]) -> Iterator[Version]:
+    def _select(self, ids: list[int]) -> list[Version]:
+        versions = []
         for start in range(0, len(ids), _ROWS_PER_SELECT):
             batch = ids[start : start + _ROWS_PER_SELECT]
             query = _SELECT_VERSIONS.format(",".join(["(?)"] * len(batch)))
             rows = self._read(query, batch).fetchall()
             if len(rows) != len(batch):
                 raise self._corruption_error(f"a key version from {min(batch)} to {max(batch)}")
-            for version_id, (body, checksum) in zip(batch, rows, strict=True):
-                yield self._decode(version_id, body, checksum)
+            versions += self._decode_batch(batch, *zip(*rows, strict=True))
+        return versions
+
+    def _decode_batch(
+        self, ids: list[int], bodies: tuple[bytes, ...], checksums: tuple[int, ...]
+    ) -> list[Version]:
+        """Like `_decode` for each row, but without a Python call for each unless one is corrupt."""
+        with suppress(TypeError, DecodeError):
+            if tuple(map(crc32, bodies, repeat(self._checksum_seed))) == checksums:
+                versions = list(map(_decode_version, bodies))
+                if [version.id for version in versions] == ids:
+                    return versions
+        return list(map(self._decode, ids, bodies, checksums))
 
     def _decode(self, version_id: int, body: object, checksum: object) -> Version:
         """Return a row's version, provided that the row is intact and is the one with this id."""

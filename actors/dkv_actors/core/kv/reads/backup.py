@@ -13,7 +13,7 @@ revision. A backup agent polls this every few seconds, so its cost depends only 
 from functools import lru_cache
 from hashlib import blake2b
 
-from msgspec.structs import asdict, astuple, replace
+from msgspec.structs import asdict, replace
 
 from dkv._errors import Code
 from dkv._limits import KIB, MIB
@@ -190,7 +190,7 @@ def _pack_part(
     # The budget counts estimated CPU time. Each version takes about a microsecond.
     state.budget.charge(len(versions))
     part = SnapshotResult(
-        versions=[astuple(version) for version in versions],
+        versions=versions,
         last_id=versions[-1].id if versions else 0,
         metadata=metadata and _to_wire(metadata),
     )

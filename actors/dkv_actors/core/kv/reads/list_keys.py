@@ -189,8 +189,8 @@ class _PageReader:
             if keys[0] not in leased:
                 return self._add_from_index(takewhile(lambda key: key not in leased, keys))
             wanted = takewhile(lambda key: key in leased, keys)
-        ids = state.key_index.visible_ids(wanted, self._snapshot_id)
-        return self._add_versions(state.cache.get_many(ids, self.remaining_bytes, is_scan=True))
+        ids = state.key_index.visible_ids(wanted, self._snapshot_id, self.remaining_bytes)
+        return self._add_versions(state.cache.get_many(ids, None, is_scan=True))
 
     def _add_from_index(self, keys: Iterable[bytes]) -> int:
         """Like `_add_unchanged`, but without reading any version."""

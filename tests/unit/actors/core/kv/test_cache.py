@@ -33,7 +33,7 @@ class RecordingStore(SqliteStateStore):
         super().__init__(path, disk_id=1)
         self.row_reads: list[int] = []
 
-    def _select(self, ids: list[int]) -> Iterator[Version]:
+    def _select(self, ids: list[int]) -> list[Version]:
         self.row_reads += ids
         return super()._select(ids)
 
