@@ -143,29 +143,35 @@ class Table:
 
     def add(self, rows: list[JsonObject]) -> None:
         """Print rows, widening the columns as needed. The first call also prints the header."""
-        lines = [[_format_cell(row[column]) for column in self._columns] for row in rows]
+        columns = [[_format_cell(row[column]) for row in rows] for column in self._columns]
         for index, width in enumerate(self._widths):
-            self._widths[index] = max([width, *[_display_width(cells[index]) for cells in lines]])
+            self._widths[index] = max([width, *_display_widths(columns[index])])
         if not self._header_printed:
             self._header_printed = True
-            headings = [_format_heading(column) for column in self._columns]
-            click.echo(click.style(self._format_lines([headings]), bold=True))
-        if lines:
-            click.echo(self._format_lines(lines))
+            headings = [[_format_heading(column)] for column in self._columns]
+            click.echo(click.style(self._format_lines(headings), bold=True))
+        if rows:
+            click.echo(self._format_lines(columns))
 
-    def _format_lines(self, lines: list[list[str]]) -> str:
-        columns = [
-            [cells[index] + " " * (width - _display_width(cells[index])) for cells in lines]
-            for index, width in enumerate(self._widths)
-        ]
-        last_column = [cells[-1] for cells in lines]
+    def _format_lines(self, columns: list[list[str]]) -> str:
+        *other_columns, last_column = columns
+        padded = map(_pad, other_columns, self._widths)
         if sys.stdout.isatty():
             used = sum(width + len("  ") for width in self._widths)
             room = max(os.get_terminal_size().columns - used, _MIN_LAST_COLUMN_WIDTH)
             last_column = [_truncate(cell, room) for cell in last_column]
         return "\n".join(
-            ["  ".join(cells).rstrip() for cells in zip(*columns, last_column, strict=True)]
+            ["  ".join(cells).rstrip() for cells in zip(*padded, last_column, strict=True)]
         )
+
+
+def _pad(cells: list[str], width: int) -> list[str]:
+    pairs = zip(cells, _display_widths(cells), strict=True)
+    return [cell + " " * (width - used) for cell, used in pairs]
+
+
+def _display_widths(cells: list[str]) -> Iterable[int]:
+    return map(len if "".join(cells).isascii() else _display_width, cells)
 
 
 def _display_width(text: str) -> int:

@@ -1,7 +1,9 @@
 """Represent bytes in JSON: valid UTF-8 becomes a string, anything else {"base64": "..."}."""
 
 import json
+import re
 from base64 import b64decode, b64encode
+from json.encoder import encode_basestring
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -11,13 +13,25 @@ if TYPE_CHECKING:
 JsonObject = dict[str, Any]
 
 
+def _bytes_to_json(value: object) -> str | JsonObject:
+    if not isinstance(value, bytes):
+        raise TypeError(f"cannot represent {type(value).__name__} in JSON")
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return {"base64": b64encode(value).decode()}
+
+
+_ENCODERS = {
+    flag: json.JSONEncoder(ensure_ascii=flag, check_circular=False, default=_bytes_to_json).encode
+    for flag in (False, True)
+}
+
+
 def to_json_value(value: Any) -> Any:
     """Return a copy of a nested value in which all bytes are replaced by their JSON form."""
     if isinstance(value, bytes):
-        try:
-            return value.decode()
-        except UnicodeDecodeError:
-            return {"base64": b64encode(value).decode()}
+        return _bytes_to_json(value)
     if isinstance(value, dict):
         return {str(to_json_value(key)): to_json_value(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -48,14 +62,37 @@ def dump_json(value: Any, indent: int | None = None, *, ensure_ascii: bool = Fal
 
     Args:
         value: The value, which may contain bytes.
-        indent: The spaces per level of nesting, or None for a single line.
+        indent: The spaces per level of nesting, at least 1, or None for a single line.
         ensure_ascii: Also escape the printable characters outside ASCII.
     """
-    text = json.dumps(to_json_value(value), ensure_ascii=ensure_ascii, indent=indent)
-    return "\n".join(map(_escape_unprintable, text.split("\n")))
+    try:
+        line = _escape_unprintable(_ENCODERS[ensure_ascii](value))
+        return line if indent is None else _indent(line, indent)
+    except (TypeError, ValueError):
+        # A dict has bytes as a key, or there is a NaN, an infinity or a lone surrogate to indent.
+        text = json.dumps(to_json_value(value), ensure_ascii=ensure_ascii, indent=indent)
+        return _escape_unprintable(text)
 
 
-def _escape_unprintable(line: str) -> str:
-    if line.isprintable():
-        return line
-    return "".join(char if char.isprintable() else json.dumps(char)[1:-1] for char in line)
+def dump_bytes(value: bytes) -> str:
+    """Like `dump_json`, but without its cost per call."""
+    try:
+        return _escape_unprintable(encode_basestring(value.decode()))
+    except UnicodeDecodeError:
+        return dump_json(value)
+
+
+def _indent(line: str, spaces: int) -> str:
+    """Indent JSON in C, which the standard library does only from Python 3.14 on."""
+    import msgspec  # Imported lazily: `dkvctl --help` does not need it.
+
+    return msgspec.json.format(line, indent=spaces)
+
+
+def _escape_unprintable(text: str) -> str:
+    # The encoder has escaped the control characters that sort before "~".
+    return text if text.isprintable() else re.sub(r"[^\0-~]+", _escape_match, text)
+
+
+def _escape_match(match: re.Match[str]) -> str:
+    return "".join([char if char.isprintable() else json.dumps(char)[1:-1] for char in match[0]])

@@ -2,8 +2,10 @@
 
 import io
 import json
+import math
 import os
 from contextlib import redirect_stdout
+from random import Random
 
 import pytest
 from hypothesis import given
@@ -11,7 +13,12 @@ from hypothesis import strategies as st
 
 from dkv._host.text import escape
 from dkv_cli.output import Table, print_result, print_rows
-from dkv_services.formatting.json_values import bytes_from_json, dump_json, to_json_value
+from dkv_services.formatting.json_values import (
+    bytes_from_json,
+    dump_bytes,
+    dump_json,
+    to_json_value,
+)
 
 BYTE_STRINGS = st.one_of(st.binary(), st.text().map(str.encode))
 # Latin-1, a wider and an astral character, a lone surrogate, and control characters.
@@ -50,6 +57,7 @@ def test_unprintable_characters_are_escaped(value: bytes, text: str) -> None:
 @given(BYTE_STRINGS)
 def test_bytes_round_trip_through_json(value: bytes) -> None:
     assert bytes_from_json(json.loads(dump_json(value))) == value
+    assert dump_bytes(value) == dump_json(value)
 
 
 @given(BYTE_STRINGS)
@@ -132,3 +140,44 @@ def test_fitted_table_wraps_a_name_that_leaves_no_room(
     _heading, _, body = capsys.readouterr().out.partition("\n")
     assert max(map(len, body.splitlines())) <= 80
     assert [body.count(text) for text in ("x", "[red]:cat:", "5,5,5,5…")] == [70, 1, 1]
+
+
+_AWKWARD_TEXTS = (*TEXT, *'"\\/\n\t\0 ,:[]{}a', "\ud83d", "\ude00", "\u2028", "\U000e0001", "NaN")
+_AWKWARD_NUMBERS = (0, -1, 2**63, -(10**40), 0.0, -0.0, 0.1, 1e16, 1e-7, 5e-324, 1.7e308)
+
+
+def _random_value(rng: Random, depth: int) -> object:
+    def text() -> str:
+        return "".join(rng.choices(_AWKWARD_TEXTS, k=rng.randrange(3)))
+
+    def data() -> bytes:
+        return text().encode(errors="surrogatepass") + rng.choice((b"", b"", b"\xff"))
+
+    def children() -> list[object]:
+        return [_random_value(rng, depth - 1) for _ in range(rng.randrange(4))]
+
+    def key() -> object:
+        return rng.choices((text(), data(), rng.randrange(10, 2**70)), (10, 1, 1))[0]
+
+    leaves = (
+        text,
+        data,
+        lambda: rng.choice(_AWKWARD_NUMBERS),
+        lambda: rng.choice((None, True, False, rng.random(), math.nan, -math.inf)),
+    )
+    containers = (children, lambda: tuple(children()), lambda: {key(): v for v in children()})
+    return rng.choice(leaves + containers * depth)()
+
+
+@pytest.mark.parametrize("count", [500, pytest.param(100_000, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("ensure_ascii", [False, True])
+@pytest.mark.parametrize("indent", [None, 2])
+def test_json_is_that_of_the_standard_library(
+    indent: int | None, ensure_ascii: bool, count: int
+) -> None:
+    rng = Random(1)
+    for _ in range(count):
+        value = _random_value(rng, depth=3)
+        text = json.dumps(to_json_value(value), indent=indent, ensure_ascii=ensure_ascii)
+        expected = "".join(c if c.isprintable() or c == "\n" else json.dumps(c)[1:-1] for c in text)
+        assert dump_json(value, indent, ensure_ascii=ensure_ascii) == expected

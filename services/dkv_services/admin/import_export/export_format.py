@@ -14,7 +14,7 @@ from hashlib import blake2b
 from typing import IO, Any
 
 from dkv_services.admin.import_export.source_items import SourceError
-from dkv_services.formatting.json_values import JsonObject, dump_json
+from dkv_services.formatting.json_values import JsonObject, dump_bytes, dump_json
 
 _HEADER_FIELD = "dkv_export"
 _TRAILER_FIELD = "dkv_export_end"
@@ -54,16 +54,16 @@ class ExportWriter:
 
     def add(self, key: bytes, value: bytes) -> None:
         """Write one key and its value."""
-        self._checksum.add(self._write({"key": key, "value": value}))
+        line = f'{{"key": {dump_bytes(key)}, "value": {dump_bytes(value)}}}\n'.encode()
+        self._file.write(line)
+        self._checksum.add(line)
 
     def finish(self) -> None:
         """Write the trailer."""
         self._write({_TRAILER_FIELD: _FORMAT_VERSION, **self._checksum.fields()})
 
-    def _write(self, fields: JsonObject) -> bytes:
-        line = dump_json(fields).encode() + b"\n"
-        self._file.write(line)
-        return line
+    def _write(self, fields: JsonObject) -> None:
+        self._file.write(dump_json(fields).encode() + b"\n")
 
 
 def is_boundary(fields: Any) -> bool:
