@@ -7,7 +7,7 @@
 import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from contextvars import Context
 from functools import partial
 from typing import Any, Self, TypeVar
@@ -21,6 +21,7 @@ from dkv.client._connection_state import ConnectionListener, ConnectionState
 from dkv.client._engine import calls
 from dkv.client._engine.calls import CallSpec, HasId, Key, as_bytes
 from dkv.client._engine.core import Engine, closed_error
+from dkv.client._engine.early_read import EarlyRead
 from dkv.client._lease import AsyncLease
 from dkv.client._locks.lease import LockSpec
 from dkv.client._locks.lock import AsyncElection, AsyncLock
@@ -116,6 +117,9 @@ class AsyncClient(AsyncMethods):
 
     def _call(self, request: CallSpec[T], timeout: float | None = None) -> Coroutine[Any, Any, T]:
         return self._driver.call(request, timeout)
+
+    def _send_early(self, request: CallSpec[Any]) -> AbstractContextManager[EarlyRead]:
+        return self._driver.send_early(request)
 
     async def _call_batch(
         self, requests: Sequence[CallSpec[T]], timeout: float | None

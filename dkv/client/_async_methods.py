@@ -6,12 +6,12 @@ can raise.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, aclosing, nullcontext, suppress
 from datetime import datetime
 from functools import partial
 from random import Random, SystemRandom
-from typing import TypeVar, Unpack
+from typing import Any, TypeVar, Unpack
 
 from msgspec.structs import replace
 
@@ -25,6 +25,7 @@ from dkv._errors import (
     before_write,
 )
 from dkv._host.text import quote_key
+from dkv._limits import DEFAULT_LIST_LIMIT
 from dkv._prefixes import check_not_empty
 from dkv._protocol import ops
 from dkv._protocol.access import AccessList
@@ -49,6 +50,8 @@ from dkv.client._engine.calls import (
     as_bytes,
     as_name,
 )
+from dkv.client._engine.early_read import EarlyRead
+from dkv.client._engine.grouping import UNBATCHED
 from dkv.client._engine.page_options import PageOptions
 from dkv.client._history import bounds, erasure, net, times
 from dkv.client._history.backwards import BackwardHistory
@@ -262,6 +265,8 @@ class AsyncMethods(ABC):
     ) -> AsyncIterator[Item]:
         """Iterate over all keys under a prefix or in a range, fetching pages as needed.
 
+        Once the iteration has reached the second page, it requests one page ahead.
+
         Args:
             prefix: The prefix.
             timeout: Seconds allowed for each request, including retries. Default: the client's.
@@ -278,13 +283,35 @@ class AsyncMethods(ABC):
     async def _list(
         self, prefix: Key | None, timeout: float | None, options: ListOptions
     ) -> AsyncIterator[Item]:
-        while True:
-            page = await self.page(prefix, timeout=timeout, **options)
-            for item in page.items:
-                yield item
-            if not page.token:
-                return
+        async with aclosing(self._list_pages(prefix, timeout, options)) as pages:
+            async for page in pages:
+                for item in page.items:
+                    yield item
+
+    def _list_pages(
+        self,
+        prefix: Key | None,
+        timeout: float | None,
+        options: ListOptions,
+        max_keys: int | None = None,
+    ) -> AsyncGenerator[Page, None]:
+        """Iterate over the pages of `list`, up to a total of `max_keys` keys."""
+        options = options.copy()
+        consistency = options.pop("consistency", None) or self.consistency
+
+        def build_call() -> CallSpec[Page]:
+            if max_keys is not None:
+                options["limit"] = min(max_keys, options.get("limit") or DEFAULT_LIST_LIMIT)
+            return calls.page(prefix, consistency, options)
+
+        def follow(page: Page) -> CallSpec[Page] | None:
+            nonlocal max_keys
+            if max_keys is not None:
+                max_keys -= len(page.items)
             options["token"] = page.token
+            return build_call() if page.token and max_keys != 0 else None
+
+        return self._read_pages(build_call(), follow, timeout)
 
     async def count(
         self,
@@ -966,6 +993,34 @@ class AsyncMethods(ABC):
             The raw result, as docs/protocol.md describes it, and the store's revision.
         """
         return await self._call(txn.execute(op), timeout)
+
+    async def _read_pages(
+        self, first: CallSpec[T], follow: Callable[[T], CallSpec[T] | None], timeout: float | None
+    ) -> AsyncGenerator[T, None]:
+        """Yield the pages of a result that does not change, and let the node read one ahead.
+
+        Args:
+            first: The call for the first page.
+            follow: Returns the call for the page after a given one, or None if none is wanted.
+            timeout: Seconds allowed for each request, from when its page is needed.
+        """
+        page = await self._call(first, timeout)
+        is_first = True  # Many callers stop within the first page.
+        while request := follow(page):
+            if timeout is not None:
+                request = request.with_timeout(timeout)
+            # The reply may lie unread while the caller is busy. The engine does not time an
+            # unbatched read, so it does not mistake that for a slow node.
+            ahead = replace(request, kind=UNBATCHED)
+            with nullcontext() if is_first else self._send_early(ahead) as early:
+                yield page
+                page = await self._call(replace(request, early=early))
+            is_first = False
+        yield page
+
+    def _send_early(self, _request: CallSpec[Any]) -> AbstractContextManager[EarlyRead | None]:
+        """Send a read that the block is going to need. Only subclasses can do so."""
+        return nullcontext()
 
     async def _paginate(
         self, build_call: Callable[[bytes], CallSpec[RowPage[T]]], timeout: float | None

@@ -14,8 +14,8 @@ import asyncio
 import sys
 import weakref
 from _thread import RLock
-from collections.abc import Callable, Coroutine, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from random import Random, SystemRandom
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -35,6 +35,7 @@ from dkv.client._connection_state import ClientRetryLog
 from dkv.client._engine import calls
 from dkv.client._engine.calls import CallSpec
 from dkv.client._engine.core import Engine, closed_error
+from dkv.client._engine.early_read import EarlyRead
 from dkv.client._engine.grouping import Call, CallResult, DoneCallback, PushCallback
 from dkv.client._engine.node_socket import NodeSocket
 from dkv.client._tracing import TRACING_API, active_spans, background_work
@@ -137,6 +138,23 @@ class LoopDriver:
         # Cancelling a watch's long poll queues a request to withdraw it from the node.
         self._flush_soon()
 
+    @contextmanager
+    def send_early(self, request: CallSpec[Any]) -> Iterator[EarlyRead]:
+        """Send a read without waiting for it, and cancel it at the end of the block."""
+        early = EarlyRead()
+        call = self.start_call(request, early.done)
+        early.track(self._engine.retries, call)
+        try:
+            # The block may keep the event loop busy until it needs the result.
+            if self._scheduled_flush is not None:
+                self._scheduled_flush.cancel()
+            self._flush()
+            yield early
+        finally:
+            with suppress(RuntimeError):  # No event loop is running.
+                if call.done is not None and asyncio.get_running_loop() is self.loop:
+                    self.cancel_call(call)
+
     def connect(self) -> None:
         """Send a request that opens the connections and starts the health checks."""
         self.start_call(calls.members(), lambda _response, _error: None)
@@ -196,7 +214,8 @@ class LoopDriver:
         call.on_push = on_push
         if request.barrier:
             call.hold_back(request.barrier)
-        engine.begin(call)
+        if request.early is None or not request.early.answer(engine.retries, call):
+            engine.begin(call)
         if self._scheduled_flush is None:
             self._flush_soon()
         return call

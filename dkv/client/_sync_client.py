@@ -9,6 +9,7 @@ calls, so they run on a background thread with its own `AsyncClient`.
 import inspect
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
@@ -25,6 +26,7 @@ from dkv.client._connection_state import ConnectionState
 from dkv.client._engine import calls
 from dkv.client._engine.calls import CallSpec, Key
 from dkv.client._engine.core import Engine, closed_error
+from dkv.client._engine.early_read import EarlyRead
 from dkv.client._engine.grouping import DoneCallback
 from dkv.client._locks.blocking import Election, LeaderPermit, Lock, Permit
 from dkv.client._pipeline import Pipeline
@@ -349,6 +351,9 @@ class Client(SyncMethods):
             for background in self._backgrounds:
                 background.refresh_leader()
         return request.parse(response)
+
+    def _send_early(self, request: CallSpec[Any]) -> AbstractContextManager[EarlyRead]:
+        return self._driver.send_early(request, self.timeout)
 
     def _call_batch(
         self, requests: Sequence[CallSpec[T]], timeout: float | None

@@ -16,7 +16,8 @@ session each, and a user's sessions are limited.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from copy import copy
 from functools import partial
 from typing import Any
@@ -36,7 +37,8 @@ from dkv._host.polling import POLLIN, WakePipe, create_poll
 from dkv.client._engine.calls import CallSpec
 from dkv.client._engine.connections import describe_socket_error, open_pipe
 from dkv.client._engine.core import Engine, closed_error
-from dkv.client._engine.grouping import CallResult, DoneCallback
+from dkv.client._engine.early_read import EarlyRead
+from dkv.client._engine.grouping import Call, CallResult, DoneCallback
 
 # These are raised as `Uncertain` with the code CONNECTION_LOST: the result cannot be delivered, so
 # it is unknown whether the call was applied.
@@ -102,7 +104,10 @@ class SharedEngine:
             outcomes.append(error or response)
 
         call = self._engine.call(request, timeout_s, done)
-        self._actions.append(partial(self._engine.begin, call))
+        if request.early is None:
+            self._actions.append(partial(self._engine.begin, call))
+        else:
+            self._actions.append(partial(self._take_over, request.early, call))
         try:
             self._wait(self._queue, lambda: outcomes)
         except BaseException:
@@ -117,6 +122,29 @@ class SharedEngine:
                 del outcome, outcomes[:]
         assert outcome is not None
         return outcome
+
+    @contextmanager
+    def send_early(self, request: CallSpec[Any], timeout_s: float) -> Iterator[EarlyRead]:
+        """Send a read without waiting for it, and cancel it at the end of the block."""
+        notice_fork()
+        early = EarlyRead()
+        call = self._engine.call(request, timeout_s, early.done)
+        try:
+            if self._may_stay_connected and not self._is_nested():
+                self._actions.append(partial(self._begin_early, early, call))
+                self._wait(self._queue, lambda: True)
+            yield early
+        finally:
+            if call.done is not None and self._may_stay_connected:
+                self._actions.append(partial(self._engine.cancel, call))
+
+    def _begin_early(self, early: EarlyRead, call: Call) -> None:
+        self._engine.begin(call)
+        early.track(self._engine.retries, call)
+
+    def _take_over(self, early: EarlyRead, call: Call) -> None:
+        if not early.answer(self._engine.retries, call):
+            self._engine.begin(call)
 
     def _create_temporary(self) -> "SharedEngine":
         if self._engine.is_closed:

@@ -39,6 +39,7 @@ from dkv._protocol.schema import RawOp
 from dkv._protocol.status import ClusterInfo, NodeStatus
 from dkv._redaction import redact
 from dkv._release import BOOTSTRAP_LEVEL
+from dkv.client._engine.early_read import EarlyRead
 from dkv.client._engine.grouping import ACCESS, UNBATCHED, CallResult
 from dkv.client._engine.page_options import PageOptions
 from dkv.client._results import (
@@ -92,6 +93,7 @@ class CallSpec(Struct, Generic[T], frozen=True):
         wait_us: How long the node may hold a long poll. This extends the timeout.
         timeout: The timeout in seconds, or None for the client's default.
         barrier: Marks the writes that a `LoopDriver` must not let it overtake, or 0 for none.
+        early: The same read, if it has been sent already.
     """
 
     op: RawOp
@@ -101,6 +103,7 @@ class CallSpec(Struct, Generic[T], frozen=True):
     wait_us: int = 0
     timeout: float | None = None
     barrier: int = 0
+    early: EarlyRead | None = None
 
     def with_timeout(self, timeout: float) -> "CallSpec[T]":
         """Return a copy with its own timeout in seconds. Raise `Invalid` if it is out of range."""

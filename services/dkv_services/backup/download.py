@@ -4,8 +4,9 @@ A backup consists of all retained versions of all keys, and is downloaded in par
 backup consists of the versions after a given revision.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
+from itertools import starmap
 from typing import IO, Any, NamedTuple
 
 from msgspec.structs import replace
@@ -16,7 +17,7 @@ from dkv._limits import INT_MAX, MAX_SUB_REVISIONS, MIB
 from dkv._protocol import ops
 from dkv._protocol.results import BackupLease, BackupMetadata, ChangesMetadata, SnapshotResult
 from dkv.client import Client
-from dkv.client._engine.calls import SERIALIZABLE
+from dkv.client._engine.calls import SERIALIZABLE, CallSpec
 from dkv_actors.core.kv.reads.backup import access_rules_tag
 from dkv_actors.core.kv.revision_gaps import gaps_from_pairs
 from dkv_actors.core.kv.version import Version, version_bytes
@@ -157,13 +158,21 @@ def fetch_versions(
     gaps = gaps_from_pairs(metadata.gaps)
     total_revisions = gaps.count_through(metadata.revision)
     version_count = 0
-    serializable = kv.consistency == SERIALIZABLE
-    part = first_part
-    while part.versions:
-        yield [Version(*fields) for fields in part.versions]
-        version_count += len(part.versions)
-        saved_revisions = gaps.count_through(part.last_id // MAX_SUB_REVISIONS)
-        on_progress(version_count, saved_revisions, total_revisions)
+    with closing(_fetch_parts(kv, first_part, metadata)) as parts:
+        for part in parts:
+            if part.versions:
+                yield list(starmap(Version, part.versions))
+                version_count += len(part.versions)
+                saved_revisions = gaps.count_through(part.last_id // MAX_SUB_REVISIONS)
+                on_progress(version_count, saved_revisions, total_revisions)
+
+
+def _fetch_parts(
+    kv: Client, first_part: SnapshotResult, metadata: BackupMetadata
+) -> Generator[SnapshotResult, None, None]:
+    """Yield all parts of a full backup, of which the last is empty."""
+
+    def call_after(part: SnapshotResult, *, serializable: bool = True) -> CallSpec[SnapshotResult]:
         # Every request identifies the snapshot, so another node can take over from a failed one.
         op = ops.Snapshot(
             cluster_id=metadata.cluster_id,
@@ -173,7 +182,24 @@ def fetch_versions(
             after=part.last_id,
             serializable=serializable,
         )
-        part = _fetch_part(kv, op)
+        return CallSpec(op.to_wire(), lambda response: SnapshotResult.from_wire(response.result))
+
+    def follow(part: SnapshotResult) -> CallSpec[SnapshotResult] | None:
+        return call_after(part) if part.versions else None
+
+    part = first_part
+    yield part
+    while part.versions:
+        try:
+            with closing(kv._read_pages(call_after(part), follow, None)) as parts:
+                for part in parts:
+                    yield part
+        except RequestError as error:
+            # As in `_fetch_part`, only a lagging node needs a linearizable read.
+            if error.code is not Code.FUTURE_REVISION or kv.consistency == SERIALIZABLE:
+                raise
+            part = kv._call(call_after(part, serializable=False))
+            yield part
 
 
 def fetch_head(kv: Client, access_tag: str = "", since: int = INT_MAX) -> ChangesMetadata:

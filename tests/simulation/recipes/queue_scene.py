@@ -10,7 +10,7 @@ from typing import Any
 from dkv._errors import request_error
 from dkv._limits import MAX_SUB_REVISIONS, MAX_TXN_LIST_LENGTH, SECOND
 from dkv._pause import begin_pause, encode_pause
-from dkv.client import Code, Uncertain
+from dkv.client import Code, Outcome, Page, Uncertain
 from dkv.client._engine.grouping import Call
 from dkv.recipes import AsyncJob, AsyncWorker, AsyncWorkQueue
 from dkv_actors.core.kv.retention import StorageLimits
@@ -184,19 +184,15 @@ def count_requests(process: ClientProcess, counts: Counter[str] | None = None) -
 def record_reads(scene: QueueScene) -> list[Any]:
     """Collect the items that the operator's client receives."""
     items = []
-    txn, page = scene.kv.txn, scene.kv.page
+    call = scene.kv._call
 
-    async def record_txn(*args, **options):
-        outcome = await txn(*args, **options)
-        items.extend(item for each in outcome.results for item in getattr(each, "items", ()))
-        return outcome
-
-    async def record_page(*args, **options):
-        result = await page(*args, **options)
-        items.extend(result.items)
+    async def record(*args):
+        result = await call(*args)
+        for each in result.results if isinstance(result, Outcome) else [result]:
+            items.extend(each.items if isinstance(each, Page) else ())
         return result
 
-    scene.kv.txn, scene.kv.page = record_txn, record_page
+    scene.kv._call = record
     return items
 
 

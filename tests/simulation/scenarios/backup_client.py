@@ -6,25 +6,28 @@ from typing import Any, cast
 from dkv._errors import parse_error
 from dkv._protocol import ops
 from dkv.client import Client
-from dkv.client._results import Response
+from dkv.client._blocking.methods import SyncMethods
+from dkv.client._engine.calls import CallSpec
+from dkv.client._engine.grouping import CallResult
 from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World
 
 
-class _SimulatedClient:
+class _SimulatedClient(SyncMethods):
     consistency = "linearizable"
 
     def __init__(self, world: World, choose_node: Callable[[], str]) -> None:
         self._world = world
         self._choose_node = choose_node
 
-    def execute(self, op: ops.Snapshot, timeout: float = 2) -> Response:
-        fields = ops.explicit_arguments(op.to_wire())
-        header = {"ttl_ms": int(timeout * 1_000)}
-        outcome = self._world.call(self._choose_node(), "snapshot", header, **fields)
+    def _call(self, request: CallSpec[Any], timeout: float | None = None) -> Any:
+        fields = ops.explicit_arguments(request.op)
+        header = {"ttl_ms": int((timeout or 2) * 1_000)}
+        node = self._choose_node()
+        outcome = self._world.call(node, "snapshot", header, **fields)
         if outcome.error:
             raise parse_error(outcome.error)
-        return Response(outcome.result, outcome.revision)
+        return request.parse(CallResult(outcome.result, outcome.revision, node))
 
 
 def connect(world: World, choose_node: Callable[[], str] = lambda: "n1") -> Client:

@@ -3,18 +3,20 @@
 import re
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Iterator
-from typing import Any
 
 import click
 
-from dkv._limits import DEFAULT_LIST_LIMIT
-from dkv.client import Client, Page
+from dkv.client import Page
+from dkv.client._engine.calls import ListOptions
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.ctl.raw_prefix import prefix_flag
 from dkv_cli.output import Table, format_json, print_note, print_result, write_raw
 from dkv_cli.parameter_types import BYTES, REVISION
 from dkv_services.formatting.items import item_summary_to_json
 from dkv_services.formatting.json_values import JsonObject
+
+_BEFORE_ITEMS = '{\n  "items": ['
+_AFTER_ITEMS = "\n  ]"
 
 
 @click.command(name="list", cls=CtlCommand)
@@ -70,41 +72,31 @@ def list_keys(
         raise click.UsageError(
             f"--tree cannot be used with the output format {output_format}; use -o table"
         )
-    query: dict[str, Any] = {"start": start, "end": end, "revision": revision}
-    if not (start or end):
-        query["prefix"] = prefix or b""
+    options: ListOptions = {"start": start, "end": end, "revision": revision}
+    prefix = None if start or end else prefix or b""
     with global_options.client() as client:
         if count_only:
-            count = client.count(**query)
+            count = client.count(prefix, **options)
             print_result(output_format, {"count": count}, str(count))
             return
-        pages = _fetch_pages(client, {**query, "keys_only": keys_only}, limit, _parse_token(token))
+        options["keys_only"] = keys_only
+        options["token"] = _parse_token(token)
+        pages = client._list_pages(prefix, None, options, max_keys=limit)
         print_pages = _print_tree if tree else _PRINTERS[output_format]
-        next_token = print_pages(pages, keys_only)
+        next_token = print_pages(_check_revision(pages, revision), keys_only)
     if next_token and output_format != "json":
         print_note(f"more keys are available; continue with --token {next_token}")
 
 
-def _fetch_pages(
-    client: Client, query: dict[str, Any], limit: int | None, token: bytes
-) -> Iterator[Page]:
-    """Call `Client.page` with the arguments in `query` until the range or limit is exhausted."""
-    remaining = limit
-    while True:
-        page_size = DEFAULT_LIST_LIMIT if remaining is None else min(remaining, DEFAULT_LIST_LIMIT)
-        page = client.page(**query, limit=page_size, token=token)
-        if query["revision"] not in (None, page.store_revision):
+def _check_revision(pages: Iterator[Page], revision: int | None) -> Iterator[Page]:
+    for page in pages:
+        if revision not in (None, page.store_revision):
             message = (
                 f"--token belongs to a listing at revision {page.store_revision}, but "
-                f"--revision is {query['revision']}"
+                f"--revision is {revision}"
             )
             raise click.UsageError(f"{message}; omit one of these options")
         yield page
-        token = page.token
-        if remaining is not None:
-            remaining -= len(page.items)
-        if not token or remaining == 0:
-            return
 
 
 def _parse_token(text: str | None) -> bytes:
@@ -164,20 +156,24 @@ def _print_tree(pages: Iterator[Page], keys_only: bool) -> str:
 
 
 def _print_json(pages: Iterator[Page], keys_only: bool) -> str:
-    items: list[JsonObject] = []
+    """Print one document, or nothing after an error. Each page is encoded as soon as it arrives."""
+    parts = []
+    count = 0
     token = ""
     revision = 0
     for page in pages:
-        items += [item_summary_to_json(item, keys_only) for item in page.items]
+        if items := [item_summary_to_json(item, keys_only) for item in page.items]:
+            text = format_json({"items": items}, indent=2)
+            parts.append(text.removeprefix(_BEFORE_ITEMS).removesuffix(_AFTER_ITEMS + "\n}"))
+        count += len(items)
         token = format_token(page)
         revision = page.store_revision
-    document = {
-        "items": items,
-        "count": len(items),
-        "store_revision": revision,
-        "token": token or None,
-    }
-    click.echo(format_json(document, indent=2))
+    document = {"items": [], "count": count, "store_revision": revision, "token": token or None}
+    text = format_json(document, indent=2)
+    if parts:
+        rest = text.removeprefix(_BEFORE_ITEMS + "]")
+        text = "".join((_BEFORE_ITEMS, ",".join(parts), _AFTER_ITEMS, rest))
+    click.echo(text)
     return token
 
 

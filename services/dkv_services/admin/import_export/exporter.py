@@ -1,6 +1,7 @@
 """Export keys and values at a single revision, in the format of `export_format`."""
 
 import json
+from itertools import chain
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -46,11 +47,11 @@ def write_export(
         RequestError: A read failed, for example because the revision was compacted.
     """
     total = client.count(prefix, revision=revision) if progress.is_shown else None
-    # `full` requests all metadata of each key, including its lease.
-    page = client.page(prefix, full=True, revision=revision)
-    writer = ExportWriter(file, page.store_revision, prefix)
+    pages = client._list_pages(prefix, None, {"revision": revision})
+    first = next(pages)
+    writer = ExportWriter(file, first.store_revision, prefix)
     leased_count = 0
-    while True:
+    for page in chain([first], pages):
         for item in page.items:
             assert item.value is not None
             if item.lease:
@@ -59,11 +60,8 @@ def write_export(
                 writer.add(item.key, item.value)
         label = f"exporting: {format_count(writer.key_count, 'key')}"
         progress.show(label, writer.key_count + leased_count, total)
-        if not page.token:  # The last page has no continuation token.
-            break
-        page = client.page(prefix, full=True, revision=revision, token=page.token)
     writer.finish()
-    return ExportResult(page.store_revision, writer.key_count, leased_count)
+    return ExportResult(first.store_revision, writer.key_count, leased_count)
 
 
 def refuse_empty_replacement(path: Path, result: ExportResult) -> None:

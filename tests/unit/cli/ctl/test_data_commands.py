@@ -232,6 +232,19 @@ def test_list_at_a_past_revision(ctl: Ctl) -> None:
     ctl.run("list --revision 5", Exit.FAILED)
 
 
+@pytest.mark.parametrize(("limit", "count"), [(2, 2), (5, 5), (9, 7)])
+def test_json_of_several_pages_is_one_document(ctl: Ctl, limit: int, count: int) -> None:
+    assert ctl.lines("list -o json")[1] == '  "items": [],'
+    for number in range(7):
+        ctl.run(f"put {number} v")
+    with patch("dkv.client._blocking.methods.DEFAULT_LIST_LIMIT", 2):
+        text = ctl.run(f"list -o json --limit {limit}").stdout
+    document = json.loads(text)
+    assert text == json.dumps(document, indent=2) + "\n"
+    assert [int(item["key"]) for item in document["items"]] == list(range(count))
+    assert (document["count"], bool(document["token"])) == (count, count < 7)
+
+
 def test_page_token_is_tied_to_its_revision(ctl: Ctl) -> None:
     for line in ("put a 1", "put b 1", "put b 2"):
         ctl.run(line)

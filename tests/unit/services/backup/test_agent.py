@@ -329,7 +329,7 @@ def test_new_cluster_id_starts_a_timeline(
     with MemoryCluster() as other:
         kv = other.client()
         kv.put("b", "1")
-        monkeypatch.setattr(harness.agent_kv, "execute", kv.execute)
+        monkeypatch.setattr(harness.agent_kv, "_driver", kv._driver)
         agent.settle()
     assert len(find_timelines(harness.store.list())) == 2
     assert harness.restore() == {b"b": b"1"}

@@ -1,12 +1,19 @@
-"""Tests for progress reporting while a backup is downloaded."""
+"""A backup's download reports its progress, and continues on a lagging node."""
 
+import io
+from typing import Any
 from unittest.mock import Mock
 
+import pytest
+
+from dkv._errors import Code, request_error
 from dkv._limits import MAX_SUB_REVISIONS
+from dkv._protocol import ops
 from dkv._protocol.results import BackupMetadata, SnapshotResult
-from dkv.client._results import Response
+from dkv.client._engine.calls import CallSpec
+from dkv.testing import MemoryCluster
 from dkv_actors.core.kv.version import Version
-from dkv_services.backup.download import fetch_versions
+from dkv_services.backup.download import SnapshotDownload, fetch_versions
 
 
 def test_progress_excludes_revisions_skipped_by_a_restore() -> None:
@@ -33,9 +40,7 @@ def test_progress_excludes_revisions_skipped_by_a_restore() -> None:
         for revision in (20, gap_end + 10, gap_end + 60)
     ]
     kv = Mock()
-    kv.execute.side_effect = [
-        Response(part, 1) for part in (*other_parts, SnapshotResult([], 0, {}))
-    ]
+    kv._read_pages.return_value = (part for part in (*other_parts, SnapshotResult([], 0, {})))
     on_progress = Mock()
     list(fetch_versions(kv, first_part, on_progress))
     assert [call.args[1:] for call in on_progress.call_args_list] == [
@@ -43,3 +48,25 @@ def test_progress_excludes_revisions_skipped_by_a_restore() -> None:
         (50, 100),
         (100, 100),
     ]
+
+
+def test_only_a_lagging_node_gets_a_linearizable_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dkv_actors.core.kv.reads.backup.CHUNK_BYTES", 1)
+    with MemoryCluster() as cluster:
+        kv = cluster.client()
+        for number in range(8):
+            kv.put(str(number), "v")
+        download = SnapshotDownload(kv)
+        call = kv._call
+        reads = []
+
+        def lag_once(request: CallSpec[Any], timeout: float | None = None) -> Any:
+            is_serializable = ops.Snapshot.from_wire(request.op).serializable
+            reads.append("early" if request.early else "local" if is_serializable else "linear")
+            if len(reads) == 3:
+                raise request_error(Code.FUTURE_REVISION, "behind", "no")
+            return call(request, timeout)
+
+        monkeypatch.setattr(kv, "_call", lag_once)
+        assert download.save(io.BytesIO()).keys == 8
+    assert reads == ["local", "local", "early", "linear", "local", "local", *["early"] * 3]

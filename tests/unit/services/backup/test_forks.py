@@ -13,7 +13,9 @@ from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
 from dkv._release import CURRENT_RELEASE
 from dkv.client import Client
-from dkv.client._results import Response
+from dkv.client._blocking.methods import SyncMethods
+from dkv.client._engine.calls import CallSpec
+from dkv.client._engine.grouping import CallResult
 from dkv_actors.core.kv.apply import EntryResults
 from dkv_actors.core.kv.incarnation import Incarnation
 from dkv_actors.core.kv.reads.backup import read_backup_part
@@ -96,7 +98,7 @@ class Cluster(Replica):
         return keys, self.state.records.get(ACCESS_RECORD)
 
 
-class Agent:
+class Agent(SyncMethods):
     """An agent, and its client of a cluster that a test may replace."""
 
     consistency = "linearizable"
@@ -110,7 +112,8 @@ class Agent:
         self._agent = BackupAgent(cast(Client, self), store, settings, self._jobs, clock=clock)
         self.status = self._agent.status
 
-    def execute(self, op: ops.Snapshot, **_options: Any) -> Response:
+    def _call(self, request: CallSpec[Any], _timeout: float | None = None) -> Any:
+        op = ops.Snapshot.from_wire(request.op)
         try:
             [response] = unpack_op_responses(
                 run_to_completion(read_backup_part(self.cluster.state, op))
@@ -118,7 +121,7 @@ class Agent:
         except InvalidRequestError as error:
             error_type = Compacted if error.code is Code.COMPACTED else RequestError
             raise error_type(error.code, str(error)) from error
-        return Response(response.result, response.revision)
+        return request.parse(CallResult(response.result, response.revision, "n1"))
 
     def step(self, seconds: float = 10) -> None:
         self._elapsed_s += seconds

@@ -9,6 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from dkv.client import AsyncClient, Client, Denied, Do
+from dkv.client._engine.calls import CallSpec
 from dkv.recipes import WorkQueue
 from dkv.testing import MemoryCluster
 from dkv_services.admin.monitoring import name_search
@@ -38,10 +39,12 @@ class Viewer:
         self._poller = JobPoller(kv)
 
     def poll(self) -> Any:
-        page, txn = self.kv.page, self.kv.txn
+        call, txn = self.kv._call, self.kv.txn
 
-        async def count_page(*args: Any, **options: Any) -> Any:
-            result = await count_denial(page(*args, **options))
+        async def count_page(request: CallSpec[Any], timeout: float | None = None) -> Any:
+            if request.op[0] != "list":
+                return await call(request, timeout)
+            result = await count_denial(call(request, timeout))
             self.listed_count += len(result.items)
             return result
 
@@ -56,7 +59,7 @@ class Viewer:
                 self.denied_count += 1
                 raise
 
-        with patch.object(self.kv, "page", count_page), patch.object(self.kv, "txn", count_txn):
+        with patch.object(self.kv, "_call", count_page), patch.object(self.kv, "txn", count_txn):
             return self._runner.run(self._poller.poll_once())
 
 

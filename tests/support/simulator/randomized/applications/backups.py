@@ -7,13 +7,14 @@ import asyncio
 import io
 from collections.abc import Iterable
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
 from dkv._errors import Compacted
 from dkv._limits import MS, SECOND
 from dkv._protocol import ops
 from dkv.client import AsyncClient, Client
-from dkv.client._results import Response
+from dkv.client._blocking.methods import SyncMethods
+from dkv.client._engine.calls import CallSpec
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.agent.agent import AgentSettings, BackupAgent
 from dkv_services.backup.agent.status import Clock
@@ -31,7 +32,7 @@ from tests.support.simulator.randomized.checks.oracle import Oracle
 from tests.support.simulator.world import EPOCH_MS
 
 
-class _BlockingClient:
+class _BlockingClient(SyncMethods):
     """The part of `Client` that backups use. It injects faults between a snapshot's parts."""
 
     consistency = "linearizable"
@@ -41,7 +42,8 @@ class _BlockingClient:
         self._process = reader.process
         self._max_pause_s = reader.rng.choice((0.0, 0.5, 4.0))
 
-    def execute(self, op: ops.Snapshot, timeout: float | None = None) -> Response:
+    def _call(self, request: CallSpec[Any], timeout: float | None = None) -> Any:
+        op = ops.Snapshot.from_wire(request.op)
         reader = self._reader
         is_later_part = op.since is None and op.revision
         if is_later_part:
@@ -50,7 +52,7 @@ class _BlockingClient:
             wait(reader.random_sleep(self._max_pause_s))
         try:
             kv: AsyncClient = self._process.kv
-            return wait(kv.execute(op, timeout=timeout))
+            return wait(kv._call(request, timeout))
         except Compacted:
             reader.counts["snapshots_lost"] += bool(is_later_part)
             raise
