@@ -19,8 +19,14 @@ from typing import Any, NamedTuple
 
 from dkv._protocol import ops
 from dkv._protocol.ranges import end_of_prefix
-from dkv._protocol.results import ListResult, LockQueueResult, TxnResult, item_from_get
-from dkv._protocol.txn import TxnBody, TxnCompare, pack_txn
+from dkv._protocol.results import (
+    BranchResult,
+    ListResult,
+    LockQueueResult,
+    TxnResult,
+    item_from_get,
+)
+from dkv._protocol.txn import TARGETS, TxnBody, TxnCompare, pack_txn
 from dkv._retry_log import RetryLog
 from dkv.client import Compacted, Denied, Item, RequestError, Unavailable
 from dkv.client._results import Response
@@ -43,11 +49,24 @@ _MAX_RECENT_HOLDERS = 1_000
 
 
 class _Contender(NamedTuple):
-    """The key that a call has created, or has taken over from an earlier call."""
+    """The key that a call has created, or has taken over from an earlier call.
+
+    `is_alone` means that the key is new, and that the prefix is known to have had no other.
+    """
 
     create_revision: int
     mod_revision: int
     is_new: bool
+    is_alone: bool = False
+
+
+class _Holder(NamedTuple):
+    """A key that held its lock at `revision`."""
+
+    key: bytes
+    lease: int
+    create_revision: int
+    revision: int
 
 
 class _QueuePosition(NamedTuple):
@@ -98,8 +117,8 @@ class CleanupTasks(dict[bytes, asyncio.Task[None]]):
 # -- Lock ----------------------------------------------------------------------------------------
 async def lock(call: EtcdCall, request: pb.LockRequest) -> pb.LockResponse:
     """Wait for a lock, and return the key that holds it."""
-    item, revision = await _acquire(call, request.name + b"/", request.lease)
-    return pb.LockResponse(header=call.header(revision), key=item.key)
+    holder = await _acquire(call, request.name + b"/", request.lease)
+    return pb.LockResponse(header=call.header(holder.revision), key=holder.key)
 
 
 async def unlock(call: EtcdCall, request: pb.UnlockRequest) -> pb.UnlockResponse:
@@ -111,11 +130,11 @@ async def unlock(call: EtcdCall, request: pb.UnlockRequest) -> pb.UnlockResponse
 # -- Election ------------------------------------------------------------------------------------
 async def campaign(call: EtcdCall, request: pb.CampaignRequest) -> pb.CampaignResponse:
     """Wait to become the leader. A repeated campaign with the same lease keeps its position."""
-    item, revision = await _acquire(call, request.name + b"/", request.lease, request.value)
+    holder = await _acquire(call, request.name + b"/", request.lease, request.value)
     leader_key = pb.LeaderKey(
-        name=request.name, key=item.key, rev=item.create_revision, lease=item.lease
+        name=request.name, key=holder.key, rev=holder.create_revision, lease=holder.lease
     )
-    return pb.CampaignResponse(header=call.header(revision), leader=leader_key)
+    return pb.CampaignResponse(header=call.header(holder.revision), leader=leader_key)
 
 
 async def proclaim(call: EtcdCall, request: pb.ProclaimRequest) -> pb.ProclaimResponse:
@@ -212,7 +231,7 @@ async def _watch_prefix(
 # -- The queue of contenders ---------------------------------------------------------------------
 async def _acquire(
     call: EtcdCall, prefix: bytes, lease: int, value: bytes | None = None
-) -> tuple[Item, int]:
+) -> _Holder:
     """Put the caller's key, and wait until it is the oldest. Delete it if the call is aborted.
 
     Args:
@@ -220,9 +239,6 @@ async def _acquire(
         prefix: The prefix of all contenders' keys.
         lease: The caller's lease, or 0 to grant one.
         value: The key's value. None keeps the value of an existing key.
-
-    Returns:
-        The caller's key, and a revision at which it held the lock.
     """
     # All calls in this process share one instance.
     cleanups = call.node.singleton(CleanupTasks)
@@ -242,13 +258,14 @@ async def _acquire(
     await call.ensure_ready()
     limiter = call.limiter(RequestKind.READ_WRITE)
     await limiter.acquire()
-    enqueue_task = asyncio.create_task(_enqueue(put_call, key, lease, value))
+    enqueue_task = asyncio.create_task(_enqueue(put_call, prefix, key, lease, value))
     enqueue_task.add_done_callback(lambda _task: limiter.release())
     has_waited = False
     retry_log = RetryLog("wait for a lock", asyncio.get_running_loop().time, logger.warning)
     try:
-        create_revision = (await asyncio.shield(enqueue_task)).create_revision
-        while True:
+        contender = await asyncio.shield(enqueue_task)
+        create_revision = revision = contender.create_revision
+        while not contender.is_alone:
             try:
                 async with call.limiter(RequestKind.READ):
                     position = await _read_position(call, prefix, key, create_revision)
@@ -256,8 +273,8 @@ async def _acquire(
                 if position.item is None or position.item.lease != lease:
                     raise EtcdError(UNKNOWN, "mutex: session is expired")
                 if position.predecessor is None:
-                    call.node.singleton(RecentHolders).append(create_revision)
-                    return position.item, position.revision
+                    revision = position.revision
+                    break
                 has_waited = True
                 # Check again after the deletion: the predecessor may be a waiter that gave up.
                 # Also check after a denial, which may only be due to a change of the access rules.
@@ -274,21 +291,31 @@ async def _acquire(
         cleanup = _dequeue(call, prefix, key, lease, enqueue_task, has_waited)
         await asyncio.wait([cleanups.start(key, cleanup)])
         raise
+    call.node.singleton(RecentHolders).append(create_revision)
+    return _Holder(key, lease, create_revision, revision)
 
 
-async def _enqueue(call: EtcdCall, key: bytes, lease: int, value: bytes | None) -> _Contender:
+async def _enqueue(
+    call: EtcdCall, prefix: bytes, key: bytes, lease: int, value: bytes | None
+) -> _Contender:
     """Create a contender's key, or take over the key of an earlier call with the same lease.
 
     The caller must hold a slot of the user's `READ_WRITE` limiter.
     """
+    # If the queue was empty, the caller need not read its position. A list would tell that too,
+    # but can fail after the put has succeeded, which would leave the key behind.
+    is_empty = TxnBody(compares=(TxnCompare("present", "=", 0, prefix, end_of_prefix(prefix)),))
+    can_check = call.node.cluster_info.feature_level >= TARGETS["present"].level
+    put = ops.Put(key=key, value=value or b"", lease=lease)
     txn = TxnBody(
         compares=(TxnCompare("create_revision", "=", 0, key),),
-        then=(ops.Put(key=key, value=value or b"", lease=lease),),
+        then=(is_empty, put) if can_check else (put,),
         otherwise=(ops.Get(key),),
     )
     result = TxnResult.from_wire((await call.kv.execute(txn, timeout=call.timeout)).result)
     if result.succeeded:
-        return _Contender(result.revision, result.revision, is_new=True)
+        is_alone = can_check and BranchResult.from_wire(result.results[0]).succeeded
+        return _Contender(result.revision, result.revision, is_new=True, is_alone=is_alone)
     (get_result,) = result.results
     item = item_from_get(key, get_result)
     mod_revision = item.mod_revision

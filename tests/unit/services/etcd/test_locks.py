@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 from google.protobuf.message import Message
+from msgspec.structs import replace
 
 from dkv._limits import DEFAULT_LIST_LIMIT
 from dkv._protocol import ops
@@ -205,6 +206,44 @@ async def test_handover_does_not_read_the_other_waiters(port: PortFixture) -> No
         assert (await locks.leader(port.call, pb.LeaderRequest(name=b"a"))).kv.key == b"a/2"
     pages = [ListResult.from_wire(*call.args) for call in parse_page.call_args_list]
     assert [item.key for page in pages for item in page.items] == [b"a/2"]
+
+
+@pytest.mark.parametrize(("level", "requests"), [(6, 2), (7, 1)])
+def test_free_lock_takes_one_request_from_feature_level_7(level: int, requests: int) -> None:
+    @with_port
+    async def check(port: PortFixture) -> None:
+        port.node._cluster_info = replace(port.node.cluster_info, feature_level=level)
+        await port.kv.txn(then=[Do.put(key, "") for key in ("a", "a.", "a0", "a/gone")])
+        await port.kv.delete("a/gone")
+        call = port.new_call(name="web", write=["a/"])
+        await leases.grant(call, pb.LeaseGrantRequest(ID=1, TTL=60))
+        with patch.object(call.kv, "execute", wraps=call.kv.execute) as execute:
+            response = await acquire(call, 1, b"me")
+        assert execute.call_count == requests
+        revision = (await port.kv.get("a/1")).create_revision
+        assert response.leader == pb.LeaderKey(name=b"a", key=b"a/1", rev=revision, lease=1)
+        assert response.header.revision == revision
+        assert await acquire(call, 1, b"me") == response  # A repeated call writes nothing.
+
+    check()
+
+
+@with_port
+async def test_free_lock_is_acquired_if_its_revision_is_compacted_before_a_retry(
+    port: PortFixture,
+) -> None:
+    await leases.grant(port.call, pb.LeaseGrantRequest(ID=1, TTL=60))
+    port.cluster.lose_responses(10**6)
+    task = asyncio.create_task(acquire(port.call, 1))
+    while not await list_keys(port):
+        pass
+    other = asyncio.gather(port.kv.put("k", ""), port.kv.put("k", ""))
+    while not (item := await port.kv.get("k")) or item.version < 2:
+        pass
+    port.cluster.compact()
+    port.cluster.lose_responses(0)
+    await other
+    assert (await task).key == b"a/1"
 
 
 @with_port
