@@ -38,7 +38,7 @@ def test_tutorial(local: Local) -> None:
         terminal.run_until("dkvctl watch")
         # Run the next command in the background.
         terminal.leave_running()
-        terminal.run_until("dkvctl get squares/")
+        terminal.run_until("dkvctl get language")
         members = json.loads(local.ctl("member", "list", "-o", "json").stdout)
         leader = next(m["name"] for m in members if m["role"] == "leader")
         os.kill(local.pids()[leader], signal.SIGKILL)

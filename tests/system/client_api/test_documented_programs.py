@@ -9,7 +9,7 @@ import socket
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from subprocess import Popen
+from subprocess import PIPE, Popen
 
 import pytest
 
@@ -38,13 +38,28 @@ def test_readme_examples(examples: ExampleRunner) -> None:
     examples.extract("../README.md")
     assert examples.run("example.py") == ["generating the report"]
     assert examples.kv.get("config/workers").value == b"8"
-    assert examples.run("emails.py") == ["sending welcome, Ada"]
+    examples.unused.remove("jobs.py")  # The next test runs it.
 
     # With this record, a run has been missed, so it is due at once.
     past = "2020-01-01T00:00:00Z"
     record = {"schedule": "0 4 * * * (UTC)", "since": past, "next_due": past}
     examples.kv.put("schedules/invoices", json.dumps(record))
     assert read_line(examples.start("nightly.py")).startswith("sending the invoices of 20")
+
+
+@pytest.mark.posix("needs child processes")
+def test_readme_worker(examples: ExampleRunner, tmp_path: Path) -> None:
+    examples.extract("../README.md")
+    examples.unused.clear()
+    readme = (DOCS.parent / "README.md").read_text("utf-8")
+    put, work, shown = re.search(r"\$ (.*queue put.*)\n\$ (.*)\n(.*)", readme).groups()
+    script = f"{put}\nexec {work}"
+    with Popen(["sh", "-ec", script], cwd=tmp_path, stdout=PIPE, text=True) as worker:
+        try:
+            _job_id, printed = read_line(worker), read_line(worker)
+        finally:
+            worker.terminate()
+    assert (printed, worker.returncode) == (shown, 0)
 
 
 @pytest.mark.posix("needs SIGTERM")
@@ -239,7 +254,7 @@ def test_sigterm_lets_the_worker_finish_its_job(examples: ExampleRunner, tmp_pat
     examples.extract("work-queues.md")
     examples.unused.clear()
     program = tmp_path / "worker.py"
-    interruption = "; signal.raise_signal(signal.SIGTERM); await asyncio.sleep(0.1)"
+    interruption = "; import os; os.kill(os.getpid(), signal.SIGTERM); assert not job.lost.wait(1)"
     program.write_text(program.read_text().replace("flush=True)", f"flush=True){interruption}"))
     queue = WorkQueue(examples.kv, "emails")
     queue.put("ada")
