@@ -16,7 +16,8 @@ The last two use only dkv3, or else dkv1. The systems are:
 
     dkv3, dkv1            this tree, on three secured nodes or one
     previous3, previous1  the previous release's nodes and client, from git
-    pgqueuer              on PostgreSQL, limited to as many slots, but at least two
+    pgqueuer              on PostgreSQL, limited to as many slots, but at least two; so in `drain:1x2`,
+                          it holds as many jobs as dkv
     procrastinate         on PostgreSQL
     rq                    on Redis with `appendfsync always`; with one slot, or with processes
     celery                on the same; only in rows of processes
@@ -46,7 +47,8 @@ from benchmarks.queues.systems import DKV_SYSTEMS, PEERS, start_system
 
 # The large queues come last, so that their keys do not affect the other rows.
 _DEFAULT_ROWS = (
-    *("drain:1x1", "drain:8x1", "drain:64x1", "drain:1x64", "blocking:1x1", "blocking:1x64"),
+    *("drain:1x1", "drain:1x2", "drain:8x1", "drain:64x1", "drain:1x64"),
+    *("blocking:1x1", "blocking:1x64"),
     *("processes:1x1", "processes:1x4", "django:1x1", "django:1x4"),
     *("latency:8x1", "put:8x1", "versions:1x64", "backlog:1x1", "backlog:1x64", "status"),
 )
