@@ -25,7 +25,7 @@ GROUPS := test docs dev plots release build audit frameworks django queues
 .PHONY: compose-up compose-restore compose-rotate compose-down
 .PHONY: bindings docs docs-serve screenshots
 .PHONY: bench bench-check bench-scale bench-tail bench-backup bench-links bench-api-server
-.PHONY: bench-queues bench-plots wheel
+.PHONY: bench-breadth bench-queues bench-plots wheel
 .PHONY: check-docs check-javascript check-types check-workflows check-generated image packages pins audit
 .PHONY: regenerate regenerate-proto regenerate-manifest
 
@@ -163,6 +163,9 @@ bench-links: $(INSTALLED)-test  ## Run dkv and etcd on slow and distant links; n
 
 bench-api-server: $(INSTALLED)-test  ## Run a Kubernetes API server from KUBE_BIN=… on dkv and on etcd (BENCH="--pods …").
 	@$(BIN)/python -m benchmarks.api_server $(BENCH)
+
+bench-breadth: $(INSTALLED)-test  ## Time each feature through each interface, beside etcd (5 minutes): BENCH="--rows …".
+	@$(BIN)/python -m benchmarks.breadth $(if $(ROUNDS),--rounds $(ROUNDS)) $(BENCH)
 
 # Without micromamba, only Django's rows are unavailable.
 bench-queues: $(if $(shell command -v micromamba),django-environment)

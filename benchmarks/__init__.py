@@ -9,6 +9,7 @@ These modules are the commands behind the Makefile's targets:
     backup     `make bench-backup`: data loss, cost and restore time of continuous backup
     links      `make bench-links`: dkv and etcd on slow and distant links
     api_server `make bench-api-server`: a Kubernetes API server on dkv and on etcd
+    breadth    `make bench-breadth`: each feature through each interface
     queues     `make bench-queues`: the work queue against other Python queues
     plots      `make bench-plots`: charts of the results
 

@@ -16,8 +16,8 @@ The last two use only dkv3, or else dkv1. The systems are:
 
     dkv3, dkv1            this tree, on three secured nodes or one
     previous3, previous1  the previous release's nodes and client, from git
-    pgqueuer              on PostgreSQL, limited to as many slots, but at least two; so in `drain:1x2`,
-                          it holds as many jobs as dkv
+    pgqueuer              on PostgreSQL, limited to as many slots, but at least two; so in
+                          `drain:1x2`, it holds as many jobs as dkv
     procrastinate         on PostgreSQL
     rq                    on Redis with `appendfsync always`; with one slot, or with processes
     celery                on the same; only in rows of processes
