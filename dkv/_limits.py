@@ -21,6 +21,7 @@ NEVER_US = 2**62  # A deadline that is never reached.
 INT_MAX = 2**63 - 1  # SQLite's integers are signed.
 MAX_NAME_BYTES = 63  # Node and certificate names are limited like a DNS label.
 MAX_MEMBERS = 9
+TESTIMONY_BYTES = 16  # The answer of one witness.
 MAX_SUB_REVISIONS = 4096  # Mutations that can share one revision.
 
 # -- Keys and values -------------------------------------------------------------------------------

@@ -4,7 +4,7 @@
     node → client      [3, [id, op_index, errors, revision, results], …]
 
 docs/protocol.md specifies the fields. The etcd port acts on behalf of etcd users, so it appends
-`user`, `serial` and `password_id` to its requests.
+`user`, `serial` and `password_id` to its requests. A witnessed read has `testimonies` after those.
 
 A request may come from an attacker, so decoding it must use bounded memory: maps are forbidden, and
 a large frame may contain only a few arrays.
@@ -21,9 +21,11 @@ from dkv._limits import (
     DEFAULT_REQUEST_TTL_MS,
     INT_MAX,
     KIB,
+    MAX_MEMBERS,
     MAX_MESSAGE_BYTES,
     MAX_OPERATIONS_PER_MESSAGE,
     MAX_REQUEST_TTL_MS,
+    TESTIMONY_BYTES,
 )
 from dkv._packing import Unpacker, UnpackError, pack, pack_array_header, unpack, unpack_fast
 from dkv._protocol.errors import InvalidRequestError
@@ -44,12 +46,17 @@ _HEADER_MAXIMUMS = {
     "lowest_sequence": INT_MAX,
     "ttl_ms": MAX_REQUEST_TTL_MS,
 }
-# The valid numbers of elements after the id: with no user, with a user, and with a password id.
-_FIELD_COUNTS = (5, 7, 8)
+# The valid numbers of elements after the id: with no user, with a user, with a password id, and
+# with testimonies.
+_FIELD_COUNTS = (5, 7, 8, 9)
+_TESTIMONIES_SIZES = range(0, MAX_MEMBERS * TESTIMONY_BYTES, TESTIMONY_BYTES)
 
 _PACKED_VERSION = pack(PROTOCOL_VERSION)
 _REPLY_HEADER = pack_array_header(5)
 _REPLY_WITH_LAG_HEADER = pack_array_header(6)
+_CONFIRMED_REPLY_HEADER = pack_array_header(7)
+_CONFIRMED_REPLY_END = pack(None) + pack(True)
+_REQUIRED_REPLY_FIELDS = 5
 
 
 # -- Requests --------------------------------------------------------------------------------------
@@ -67,6 +74,8 @@ class RequestMessage(Struct, frozen=True, array_like=True, gc=False):
         serial: When that user's password or certificate was created, for revocation checks.
         password_id: Identifies the password with which that user logged in. For a shared user, it
             identifies the revocations against which the port has checked the certificate.
+        testimonies: The answers that the client expects of its witnesses, concatenated. It discards
+            the reply unless they give these answers to questions that it asks now.
     """
 
     id: int
@@ -78,6 +87,7 @@ class RequestMessage(Struct, frozen=True, array_like=True, gc=False):
     user: str = ""
     serial: int = 0
     password_id: bytes = b""
+    testimonies: bytes = b""
 
 
 class UnreadableFrameError(Exception):
@@ -110,11 +120,11 @@ def pack_message(
     first_sequence: int = 0,
     lowest_sequence: int = 0,
     ttl_ms: int = DEFAULT_REQUEST_TTL_MS,
+    testimonies: bytes = b"",
 ) -> bytes:
     """Encode a client's frame. See `RequestMessage` for the arguments."""
-    return pack(
-        (PROTOCOL_VERSION, message_id, session, first_sequence, lowest_sequence, ttl_ms, ops)
-    )
+    fields = PROTOCOL_VERSION, message_id, session, first_sequence, lowest_sequence, ttl_ms, ops
+    return pack((*fields, "", 0, b"", testimonies) if testimonies else fields)
 
 
 def read_message(frame: bytes) -> tuple[int, RequestMessage | InvalidRequestError]:
@@ -222,6 +232,7 @@ def _is_well_formed(message: RequestMessage) -> bool:
         and (type(message.serial) is int and 0 <= message.serial < INT_MAX)
         and type(message.user) is str
         and type(message.password_id) is bytes
+        and (type(message.testimonies) is bytes and len(message.testimonies) in _TESTIMONIES_SIZES)
     )
 
 
@@ -242,6 +253,10 @@ def _describe_invalid_fields(fields: list[Any]) -> InvalidRequestError:
             return InvalidRequestError(
                 Code.BAD_REQUEST, f"`{name}` must be between 0 and {maximum}"
             )
+    match fields:
+        case [_, _, _, _, _, _, _, _, bytes(text)] if len(text) not in _TESTIMONIES_SIZES:
+            message = f"`testimonies` must hold up to {MAX_MEMBERS - 1} answers of witnesses"
+            return InvalidRequestError(Code.BAD_REQUEST, message)
     message = (
         "malformed request: expected "
         "[3, id, session, first_sequence, lowest_sequence, ttl_ms, [operation, …]]"
@@ -265,6 +280,7 @@ class Reply(NamedTuple):
         revision: The store's revision when the operations were executed.
         results: One result per operation, which is None if the operation was rejected.
         lag_ms: For serializable reads, the time since the node's last contact with a leader.
+        is_confirmed: For a witnessed read, whether the node has not relied on the witnesses.
     """
 
     id: int
@@ -273,6 +289,7 @@ class Reply(NamedTuple):
     revision: int
     results: tuple[Any, ...]
     lag_ms: int | None = None
+    is_confirmed: bool = False
 
     @property
     def is_notice(self) -> bool:
@@ -319,6 +336,11 @@ def append_lag(reply: bytes, lag_ms: int | None) -> bytes:
     return b"".join((_REPLY_WITH_LAG_HEADER, memoryview(reply)[1:], encode(lag_ms)))
 
 
+def mark_confirmed(reply: bytes) -> bytes:
+    """Add the field `is_confirmed` to a reply that `pack_reply` has encoded."""
+    return b"".join((_CONFIRMED_REPLY_HEADER, memoryview(reply)[1:], _CONFIRMED_REPLY_END))
+
+
 def pack_reply_frame(replies: Sequence[bytes]) -> bytes:
     """Combine encoded replies into one frame."""
     return b"".join((pack_array_header(1 + len(replies)), _PACKED_VERSION, *replies))
@@ -335,7 +357,7 @@ def read_replies(frame: bytes) -> list[Reply]:
     field_count = len(Reply._fields)
     replies = []
     for fields in elements[1:]:
-        if type(fields) is not tuple or len(fields) < field_count - 1:  # `lag_ms` is optional.
+        if type(fields) is not tuple or len(fields) < _REQUIRED_REPLY_FIELDS:
             continue
         reply = Reply(*fields[:field_count])
         if type(reply.id) is int and type(reply.op_index) is int and type(reply.results) is tuple:

@@ -739,6 +739,13 @@ class Members(Operation, frozen=True):
 
 
 @register
+class Witness(Operation, frozen=True):
+    """Ask a follower to confirm its leader, for a read that is sent to that leader."""
+
+    kind = replace(_ALWAYS_SERVED, returns=results.WitnessResult, is_question=True, level=8)
+
+
+@register
 class Status(Operation, frozen=True):
     """Read the status of this node, which operators need most when it is overloaded."""
 

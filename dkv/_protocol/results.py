@@ -608,6 +608,18 @@ class JoinInfoResult(MapResult, frozen=True):
     feature_level: int = 0
 
 
+class WitnessResult(ArrayResult, frozen=True):
+    """A node's answer to a client that is confirming the leader of a read.
+
+    Attributes:
+        testimony: Stands for the node's term and disk. Empty unless it is a voting follower.
+        needed: How many different testimonies a read needs, or 0 if `testimony` is empty.
+    """
+
+    testimony: bytes
+    needed: int
+
+
 class AuthenticateResult(MapResult, frozen=True):
     """The client's accepted certificate, and the node's own.
 

@@ -126,6 +126,8 @@ class OperationKind(Struct, frozen=True):
         allows_stale_access: Whether a node serves it while catching up, although its own access
             rules, which authorize it, may then be far out of date.
         is_long_poll: Whether it may wait for changes, so that a long duration is normal.
+        is_question: Whether it waits for the consensus actor although its route is "local", and so
+            counts as in flight.
         is_renewal: Whether a lease expires if it is delayed. It overtakes its principal's other
             requests, and may use reserve capacity.
         is_reproposed: Whether a node proposes this write again if it may be lost, even without a
@@ -154,6 +156,7 @@ class OperationKind(Struct, frozen=True):
     allows_overload: bool = False
     allows_stale_access: bool = False
     is_long_poll: bool = False
+    is_question: bool = False
     is_renewal: bool = False
     is_reproposed: bool = False
     is_speculated: bool = False

@@ -59,6 +59,7 @@ from dkv_actors.gateway.requests import (
     PendingWrite,
     ReplyAddress,
     SerializableRead,
+    WitnessedRead,
 )
 
 # Verifies a certificate, given its text, the connection's CURVE key (Z85) and the Unix time in
@@ -69,6 +70,7 @@ Verifier = Callable[[bytes, str, int], Principal]
 # messages. No certificate can have this name.
 UNAUTHENTICATED_PRINCIPAL = "the pool of unauthenticated clients"
 
+_RAW_WITNESS = ops.Witness().to_wire()
 _RAW_OPEN_SESSION = ops.OpenSession().to_wire()
 # Each new session may evict another session of the same principal. Without this limit, a single
 # message could evict a large number of them.
@@ -217,6 +219,8 @@ class Admission:
             if len(msg.frame) > max_bytes:
                 reason = f"request is too large ({len(msg.frame)} bytes, limit {max_bytes})"
                 raise InvalidRequestError(Code.TOO_LARGE, reason)
+            if message.testimonies:
+                self.validator.parse(_RAW_WITNESS)  # Testimonies need the same feature level.
             if message.session:
                 return (self._admit_session_writes(reply_to, principal, message, now.us),)
             if len(message.ops) == 1:
@@ -335,6 +339,10 @@ class Admission:
             request_class = PendingWatch
         elif getattr(op, "serializable", False):
             request_class = SerializableRead
+        elif message.testimonies and len(message.ops) == 1:
+            read = WitnessedRead(reply_to, principal, message, op, raw_ops, now_us)
+            read.testimonies = message.testimonies
+            return read
         else:
             request_class = LinearizableRead
         return request_class(reply_to, principal, message, op, raw_ops, now_us)

@@ -61,7 +61,7 @@ class Capacity:
         if kind.allows_overload:
             return self._limiter.connection_usage(request.client) < MAX_REQUESTS_PER_CONNECTION
         # A request that gets an immediate reply takes no capacity.
-        return kind.route == "local" and not kind.is_long_poll
+        return kind.route == "local" and not kind.is_long_poll and not kind.is_question
 
 
 def _needs_local_permissions(request: ClientRequest) -> bool:

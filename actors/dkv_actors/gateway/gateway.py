@@ -11,6 +11,7 @@
                         ClientWatches    long polls of watches, in this node's state machine
                         LeaderRequests   membership requests, at the leader
                         LocalRequests    requests about this node
+                        Questions        confirmations of the leader, for witnessed reads
     5. reply            ReplySender      called by the executing component once it has the outcome
 
 Stages 4 and 5 only queue their messages, and `Gateway._finish_turn` sends them in batches.
@@ -61,7 +62,9 @@ from dkv_actors.core.messages.messages import (
     Stop,
     Stopped,
     TailResponse,
+    Testimony,
     WatchPush,
+    WitnessedIndex,
 )
 from dkv_actors.core.principal import KeyHolder
 from dkv_actors.core.timing import Timing
@@ -82,6 +85,7 @@ from dkv_actors.gateway.pending import (
     parse_leader_code,
 )
 from dkv_actors.gateway.progress_notices import ProgressNotices
+from dkv_actors.gateway.questions import Questions
 from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.gateway.reads import ClientReads
 from dkv_actors.gateway.replies import ReplySender
@@ -177,6 +181,7 @@ class Gateway:
             join_info,
         )
         self._local_requests.set_server_certificate(certificates.server)
+        self._questions = Questions(context, tracker, replies)
         self._capacity = Capacity(context, self._availability, self._access, tracker.limiter)
         self._authorization = Authorization(context, self._access, replies, audit, self._reads)
         self._notices = ProgressNotices(context, replies)
@@ -196,6 +201,8 @@ class Gateway:
             ReadResponse: self._reads.handle_read_response,
             WatchPush: self._watches.handle_push,
             ReadIndexResponse: self._reads.handle_read_index,
+            WitnessedIndex: self._reads.handle_read_index,
+            Testimony: self._questions.handle_testimony,
             AdminResponse: self._leader_requests.handle_admin_response,
             ClusterIdAssigned: self._local_requests.handle_identified,
             AppliedUpTo: self._local_requests.handle_applied_up_to,
@@ -259,6 +266,8 @@ class Gateway:
         if now.us >= self._tracker.wake_us:
             self._check_batches()
         self._reads.flush()
+        if self._questions.unasked:
+            self._questions.flush()
         if self._writes.has_unproposed:
             due_us = min(due_us, self._writes.flush())
         if self._local_requests.due_us < NEVER_US:
@@ -331,6 +340,8 @@ class Gateway:
             self._reads.add_local(request)
         elif isinstance(request, PendingWatch):
             self._watches.add(request)
+        elif request.kind.is_question:
+            self._questions.add(request)
         elif isinstance(request.op, ops.WatchCancel):
             self._watches.cancel_watch(request, request.op)
         elif request.kind.route == "leader":

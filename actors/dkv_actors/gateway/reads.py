@@ -17,6 +17,9 @@ All other reads wait for the index. Their responses may be large, and a buffered
 count toward the memory limit for replies. Followers never speculate, because their state would
 often prove too old.
 
+A witnessed read gets a batch of its own, because its read index is valid for its client alone. That
+costs more CPU time than a shared round of heartbeats, so a busy node treats it like any other read.
+
 Besides clients' reads, the gateway has two of its own: `_ReadBarrier` and `_TxnRead`.
 """
 
@@ -36,6 +39,8 @@ from dkv_actors.core.messages.messages import (
     ReadIndex,
     ReadIndexResponse,
     ReadResponse,
+    WitnessedIndex,
+    WitnessedReadIndex,
 )
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import (
@@ -46,9 +51,17 @@ from dkv_actors.gateway.pending import (
 )
 from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.gateway.replies import ReplySender
-from dkv_actors.gateway.requests import ClientRequest, PendingRequest, PendingWrite, Rejection
+from dkv_actors.gateway.requests import (
+    ClientRequest,
+    PendingRequest,
+    PendingWrite,
+    Rejection,
+    WitnessedRead,
+)
 from dkv_actors.gateway.watches import ClientWatches
 
+# With more linearizable reads than this in one turn, all of them share a read index.
+_MAX_READS_WITH_WITNESSES = 4
 _CONNECTION_BUSY = Rejection(
     Code.BUSY,
     "too many large or slow reads are in flight on this connection; wait for their responses, or "
@@ -206,14 +219,28 @@ class ClientReads:
         requests = self._linearizable_reads
         if not requests:
             return
+        self._linearizable_reads = []
+        if len(requests) > _MAX_READS_WITH_WITNESSES:
+            self._request_index(requests)
+            return
+        plain_reads = []
+        for request in requests:
+            if type(request) is WitnessedRead:
+                self._request_index([request], request.testimonies)
+            else:
+                plain_reads.append(request)
+        if plain_reads:
+            self._request_index(plain_reads)
+
+    def _request_index(self, requests: list[PendingRequest], testimonies: bytes = b"") -> None:
         context = self._context
         number = self._tracker.add_sent_batch(self, requests, context.now.us)
-        context.outbox.append((CONSENSUS, ReadIndex(number)))
+        msg = WitnessedReadIndex(number, testimonies) if testimonies else ReadIndex(number)
+        context.outbox.append((CONSENSUS, msg))
         first = requests[0]
         is_single_get = len(requests) == 1 and len(first.op_names) == 1 and first.kind.is_speculated
         if is_single_get and first.attempts == 1 and context.cluster.leader == self._node:
             self._execute_speculatively(number, requests)
-        self._linearizable_reads = []
 
     def retry(
         self, number: int, _batch: PendingBatch[PendingRequest], requests: list[PendingRequest]
@@ -231,13 +258,16 @@ class ClientReads:
             if batch.owner is self and batch.is_in_flight and number <= last_number:
                 self._context.outbox.append((CONSENSUS, ReadIndex(number)))
 
-    def handle_read_index(self, msg: ReadIndexResponse) -> None:
+    def handle_read_index(self, msg: ReadIndexResponse | WitnessedIndex) -> None:
         """Execute a batch at its read index, or check its speculative response."""
         batch = self._tracker.pop_batch(msg.batch, self)
         if batch is None:
-            self._probe.handle_response(msg, self._context)
+            if isinstance(msg, ReadIndexResponse):
+                self._probe.handle_response(msg, self._context)
             return
         for request in batch.requests:
+            if type(request) is WitnessedRead:
+                request.is_confirmed = type(msg) is ReadIndexResponse
             # For the log of slow requests: the request no longer waits for consensus.
             request.ready_us = self._context.now.us
         execution = self._executions.get(msg.batch)

@@ -18,6 +18,7 @@ from dkv._protocol.frames import (
     ErrorMap,
     append_lag,
     build_error,
+    mark_confirmed,
     pack_reply,
     pack_reply_frame,
 )
@@ -36,6 +37,7 @@ from dkv_actors.gateway.requests import (
     PendingWrite,
     ReplyAddress,
     SerializableRead,
+    WitnessedRead,
 )
 
 MAX_REPLY_FRAME_BYTES = 256 * KIB  # A larger reply is sent in a frame of its own.
@@ -122,6 +124,8 @@ class ReplySender:
             if self._leader_contact_us is not None:
                 lag_ms = (self._context.now.us - self._leader_contact_us) // MS
             reply = append_lag(reply, lag_ms)
+        elif type(request) is WitnessedRead and request.is_confirmed:
+            reply = mark_confirmed(reply)
         self._replies_by_client[request.client].append(reply)
 
     def push(self, request: PendingRequest, response: bytes) -> None:

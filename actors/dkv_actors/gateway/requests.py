@@ -254,6 +254,18 @@ class LinearizableRead(PendingOperation):
     """A read for which `ClientReads` obtains a read index."""
 
 
+class WitnessedRead(LinearizableRead):
+    """A linearizable read whose client asks followers to confirm the leader.
+
+    Attributes:
+        testimonies: The answers that the client expects of them.
+        is_confirmed: Whether the cluster has confirmed its read index, so that they are not needed.
+    """
+
+    testimonies = b""
+    is_confirmed = False
+
+
 class SerializableRead(PendingOperation):
     """A read that `ClientReads` serves without a read index, so it may return stale data."""
 

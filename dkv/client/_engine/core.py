@@ -131,6 +131,7 @@ class Engine:
         self._pin = pin  # Whether to use only the configured endpoints.
         self.is_closed = False
         self._user = b""  # Set by `act_for`.
+        self._insists_on_witnesses = False
         self._last_call_us = 0
         self.monitor = ConnectionMonitor(monotonic_us)
         self._reset_state()
@@ -163,6 +164,11 @@ class Engine:
         self.monitor = ConnectionMonitor(monotonic_us)
         self._reset_state()
 
+    def insist_on_witnesses(self) -> None:
+        """Have reads witnessed even where that gains nothing. Call this before any request."""
+        self._insists_on_witnesses = True
+        self._reset_state()
+
     def __reduce__(self) -> str:
         raise TypeError(
             "a dkv client cannot be pickled or deep-copied; create one in each process (a forked "
@@ -182,9 +188,12 @@ class Engine:
             Random(),
             certificate=certificate,
             may_list_members=self._may_list_members,
+            may_ask_witnesses=not self._pin,
             user=self._user,
             monitor=self.monitor,
         )
+        if self._insists_on_witnesses:
+            self.retries.witnesses.insist()
 
     def open(self) -> None:
         """Connect to the configured endpoints."""

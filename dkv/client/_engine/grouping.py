@@ -94,9 +94,12 @@ DoneCallback = Callable[[CallResult | None, RequestError | None], None]
 PushCallback = Callable[[CallResult], bool]
 
 _pack = new_packer()
-# A message is a msgpack array of 7 fields, or of 10 if it is sent on behalf of another user.
+# A message is a msgpack array of 7 fields, of 10 if it is sent on behalf of another user, and of 11
+# if it is a witnessed read.
 _MESSAGE_START = pack_array_header(7)
 _DELEGATED_MESSAGE_START = pack_array_header(10)
+_WITNESSED_MESSAGE_START = pack_array_header(11)
+_NO_USER = _pack("") + _pack(0) + _pack(b"")
 
 
 class Call:
@@ -277,6 +280,17 @@ class CallGroup:
         """Whether the group has been sent and is waiting for a response."""
         return self.location >= 0
 
+    @property
+    def may_be_witnessed(self) -> bool:
+        """Whether this is a single, small, linearizable read of keys that has not been sent yet."""
+        return (
+            self.kind == READS
+            and len(self.calls) == 1
+            and self.calls[0].prefers_leader
+            and not self.attempt_count
+            and self.size < MAX_GROUP_BYTES  # Testimonies must not take it past a limit.
+        )
+
     def add(self, call: Call) -> bool:
         """Add a call, or return False if the group is full. The first call always fits."""
         calls = self.calls
@@ -316,7 +330,12 @@ class CallGroup:
             self.calls = self.pending_calls()
 
     def encode(
-        self, message_id: int, lowest_sequence: int, now_us: int, user: bytes = b""
+        self,
+        message_id: int,
+        lowest_sequence: int,
+        now_us: int,
+        user: bytes = b"",
+        testimonies: bytes = b"",
     ) -> bytes:
         """Build the message from the already encoded operations.
 
@@ -326,6 +345,7 @@ class CallGroup:
             now_us: The monotonic time.
             user: The encoded identity of the user on whose behalf the message is sent (see
                 `Engine.act_for`), or empty bytes.
+            testimonies: The expected answers of a read's witnesses, or empty bytes.
         """
         ttl_ms = min(max((self.last_deadline_us - now_us) // MS, 1), MAX_REQUEST_TTL_MS)
         header: bytes = _pack(
@@ -342,4 +362,8 @@ class CallGroup:
         # `header` was packed as an array of six fields, with the field count in its first byte.
         # Replace that byte with one that counts all fields of the message.
         start = _DELEGATED_MESSAGE_START if user else _MESSAGE_START
-        return b"".join((start, header[1:], pack_array_header(len(packed)), *packed, user))
+        end = user
+        if testimonies:
+            start = _WITNESSED_MESSAGE_START
+            end = (user or _NO_USER) + _pack(testimonies)
+        return b"".join((start, header[1:], pack_array_header(len(packed)), *packed, end))

@@ -23,6 +23,9 @@ Client and node exchange certificates in an `authenticate` operation, and a conn
 other request until both are accepted. This is repeated if the node forgets the client's
 certificate, or the client reloads its files.
 
+The reply to a witnessed read is held back until its witnesses have answered (`witnesses.py`). If
+they are late, the read is resent as a plain one, and the first valid reply completes it.
+
 A node's error has two hints. `applied` is "no" if the request certainly had no effect. `retry` is
 "never", "same" (on the same node), "other" (on another node) or "later". `Code.CONNECTION_LOST`
 marks the errors that the client creates itself when it gets no response.
@@ -79,6 +82,7 @@ from dkv.client._engine.health_check import ClientHealthCheck
 from dkv.client._engine.leader_probe import SILENCE_US, LeaderProbe
 from dkv.client._engine.node_selector import NodeSelector
 from dkv.client._engine.session import SessionSequence
+from dkv.client._engine.witnesses import QUESTION, WitnessedRead, Witnesses
 
 # After this long without a response or a sign of progress, the message is resent to another node.
 _ATTEMPT_TIMEOUT_US = 3 * PROGRESS_NOTICE_INTERVAL_US
@@ -117,10 +121,19 @@ _Rejections = dict[int | None, ErrorFields]
 
 
 class _Attempt(NamedTuple):
-    """A message in flight, with the calls that its group had when the message was sent."""
+    """A message in flight.
+
+    Attributes:
+        group: The group that it was sent for.
+        calls: The calls that the group had when the message was sent.
+        witnessed: Set if it is a read whose reply needs witnesses.
+        is_timed: Whether it is a plain read that could have been witnessed instead.
+    """
 
     group: CallGroup
     calls: list[Call]
+    witnessed: WitnessedRead | None
+    is_timed: bool
 
 
 class Transport(Protocol):
@@ -146,6 +159,7 @@ class RetryEngine:
         certificate: The certificate to present, or empty bytes for an insecure cluster.
         user: The encoded identity of the user on whose behalf messages are sent, or empty bytes.
         may_list_members: Whether the certificate permits the `members` operation.
+        may_ask_witnesses: Whether reads may be witnessed.
         monitor: Is told about successes and failures. By default, the engine has its own.
 
     A group's `location` is the id of the endpoint where it is in flight. Otherwise it is READY for
@@ -156,6 +170,7 @@ class RetryEngine:
         now_us: The monotonic time. The owner must update it before calling a method.
         nodes: What is known about the endpoints and the leader.
         health: Tells the monitor what happens, and says when to call `check_health`.
+        witnesses: Decides which reads are witnessed, and by whom.
         ready: The groups that the next `flush` sends.
         discovered_addresses: The client addresses in the latest member list. The owner connects
             to them and clears the list.
@@ -170,6 +185,7 @@ class RetryEngine:
         certificate: bytes = b"",
         user: bytes = b"",
         may_list_members: bool = True,
+        may_ask_witnesses: bool = True,
         monitor: ConnectionMonitor | None = None,
     ) -> None:
         self.nodes = NodeSelector(addresses, rng)
@@ -181,6 +197,10 @@ class RetryEngine:
         self._certificate = certificate
         self._user = user
         self._may_list_members = may_list_members
+        self.witnesses = Witnesses(self.nodes)
+        self._may_ask_witnesses = may_ask_witnesses
+        self._has_witnesses = False  # Whether reads may be witnessed, and the cluster supports it.
+        self._used_endpoints: set[int] = set()  # Those to which this flush has sent anything.
         self._last_message_id = 0
         # The id of the last message that was sent with a previous certificate.
         self._last_id_before_reload = 0
@@ -327,9 +347,14 @@ class RetryEngine:
         # Break the reference cycle between the group and its calls.
         group.calls = []
         for message_id in group.message_ids:
-            self._attempts.pop(message_id, None)
+            self._forget_attempt(message_id)
         self._in_flight_bytes -= group.sent_bytes
         self._release_sequences(group)
+
+    def _forget_attempt(self, message_id: int) -> None:
+        attempt = self._attempts.pop(message_id, None)
+        if attempt is not None and attempt.witnessed is not None:
+            self.witnesses.forget_read(attempt.witnessed)
 
     def _build_error(self, group: CallGroup, rejection: ErrorFields) -> RequestError:
         """Convert a rejection to an exception, taking earlier attempts into account.
@@ -478,7 +503,7 @@ class RetryEngine:
         if self.now_us - self._members_requested_us >= interval_us:
             self.health.start(self.now_us)
             self.refresh_members()
-        endpoints: set[int] = set()
+        endpoints = self._used_endpoints = set()
         # The list grows during the loop if a session must be opened.
         for group in self.ready:
             if not group.pending_count:
@@ -539,20 +564,29 @@ class RetryEngine:
         self._last_message_id += 1
         message_id = self._last_message_id
         session = self._session
+        is_eligible = (
+            self._has_witnesses and group.may_be_witnessed and self.nodes.is_leader(endpoint)
+        )
+        witnessed = self.witnesses.choose(message_id, endpoint) if is_eligible else None
         frame = group.encode(
             message_id,
             # The lowest sequence number that the client may still retry.
             session.lowest_sequence if group.session == session.id else group.first_sequence,
             self.now_us,
             self._user,
+            witnessed.testimonies if witnessed else b"",
         )
         # Set the location first, so that `fail_all` treats an interrupted send as sent.
         group.location = endpoint
         if not self._transport.send(endpoint, frame):
             self._pause(group, _BACKOFF_US)
             return
-        self._attempts[message_id] = _Attempt(group, group.calls)
+        self._attempts[message_id] = _Attempt(
+            group, group.calls, witnessed, is_eligible and not witnessed
+        )
         group.message_ids.append(message_id)
+        if is_eligible:
+            self.witnesses.ask(witnessed, self._send_question, self.now_us)
         group.missing_results = len(group.calls)
         group.attempt_count += 1
         self._in_flight_bytes += len(frame) - group.sent_bytes
@@ -567,6 +601,13 @@ class RetryEngine:
         # If the node is frozen, the call must still have time for another.
         max_wait_us = max(wait_us, (group.last_deadline_us - self.now_us) // 2)
         self._start_attempt_timer(group, min(wait_us + upload_us, max_wait_us))
+
+    def _send_question(self, endpoint: int) -> int:
+        """Ask a follower for its testimony. If the connection refuses that, the answer is late."""
+        self._last_message_id += 1
+        self._used_endpoints.add(endpoint)
+        self._transport.send(endpoint, pack_message(self._last_message_id, (QUESTION,)))
+        return self._last_message_id
 
     def _start_attempt_timer(self, group: CallGroup, wait_us: int) -> None:
         # A call's own `wait_us` is how long the node may hold it as a long poll.
@@ -590,6 +631,10 @@ class RetryEngine:
         self._wake_at(group, min(group.retry_at_us, group.deadline_us))
 
     # -- authentication --------------------------------------------------------------------------
+    def _require_authentication(self, endpoint: int) -> None:
+        self.nodes.require_authentication(endpoint)
+        self.witnesses.forget_endpoint(endpoint)
+
     def _authenticate(self) -> list[int]:
         """Send the certificate to the endpoints where that is due, and return their ids."""
         nodes = self.nodes
@@ -606,9 +651,12 @@ class RetryEngine:
             self._transport.send(endpoint, pack_message(node.auth_message_id, (op,)))
         return due
 
-    def _handle_auth_reply(self, endpoint: int, reply: Reply, rejections: _Rejections) -> None:
+    def _handle_auth_reply(self, endpoint: int, reply: Reply) -> None:
         node = self.nodes.endpoints[endpoint]
         if endpoint not in self.nodes.unauthenticated or not 0 < node.auth_message_id == reply.id:
+            return
+        rejections = {} if reply.errors is None else _parse_rejections(reply)
+        if rejections is None:
             return
         denial = next(iter(rejections.values()), None) or self._verify_server(endpoint, reply)
         if denial is not None and parse_error(denial).retry != "never":
@@ -647,7 +695,7 @@ class RetryEngine:
         self._last_id_before_reload = self._last_message_id
         self._session_before_reload = self._session.id
         for endpoint in self.nodes.connected():
-            self.nodes.require_authentication(endpoint)
+            self._require_authentication(endpoint)
         self.refresh_members()
         return True
 
@@ -670,6 +718,8 @@ class RetryEngine:
         self.health.record_members(cluster, error, sent_us, self.now_us)
         if cluster is None:
             return
+        if self._may_ask_witnesses:
+            self._has_witnesses = cluster.feature_level >= ops.Witness.kind.level
         if endpoint in self.nodes.endpoints and self.nodes.record_members(
             endpoint, cluster.node, cluster.leader, cluster.term
         ):
@@ -713,7 +763,7 @@ class RetryEngine:
         """Handle a new connection to an endpoint, and resume the paused groups."""
         self.nodes.connect(endpoint)
         if self._certificate:
-            self.nodes.require_authentication(endpoint)
+            self._require_authentication(endpoint)
         self.health.start(self.now_us)
         self._request_members(endpoint)
         self._resume_paused_groups()
@@ -735,6 +785,7 @@ class RetryEngine:
         node.failure_reason = reason
         node.next_auth_us = 0
         self.nodes.unauthenticated.discard(endpoint)
+        self.witnesses.forget_endpoint(endpoint)
         self.health.record_disconnect(self.now_us)
         for group in list(self._groups):
             if group.location == endpoint:
@@ -767,18 +818,51 @@ class RetryEngine:
                 self._handle_progress_notice(endpoint, reply)
                 continue
             self.nodes.record_reply(endpoint, self.now_us)
-            rejections = {} if reply.errors is None else _parse_rejections(reply)
             attempt = self._attempts.get(reply.id)
-            if rejections is None:
-                continue
             if attempt is None:
-                self._handle_auth_reply(endpoint, reply, rejections)
+                if reply.id in self.witnesses.questions:
+                    self._handle_answer(endpoint, reply)
+                else:
+                    self._handle_auth_reply(endpoint, reply)
             elif attempt.group.location != endpoint and not self._is_verified(endpoint):
                 continue  # Message ids are easy to guess.
-            elif None in rejections:
-                self._handle_rejection(attempt.group, reply.id, rejections[None])
+            elif attempt.witnessed is not None:
+                self._handle_witnessed_reply(endpoint, attempt, attempt.witnessed, reply)
             else:
-                self._handle_results(endpoint, attempt, reply, rejections)
+                if attempt.is_timed and attempt.group.attempt_count == 1 and not reply.errors:
+                    self.witnesses.record_plain_read(endpoint, self.now_us - attempt.group.sent_us)
+                self._handle_reply(endpoint, attempt, reply)
+
+    def _handle_reply(self, endpoint: int, attempt: _Attempt, reply: Reply) -> None:
+        rejections = {} if reply.errors is None else _parse_rejections(reply)
+        if rejections is None:
+            return
+        if None in rejections:
+            self._handle_rejection(attempt.group, reply.id, rejections[None])
+        else:
+            self._handle_results(endpoint, attempt, reply, rejections)
+
+    def _handle_witnessed_reply(
+        self, endpoint: int, attempt: _Attempt, read: WitnessedRead, reply: Reply
+    ) -> None:
+        """Handle the leader's reply if it is confirmed. Otherwise wait briefly for witnesses."""
+        group = attempt.group
+        if self.witnesses.accept(read, reply):
+            self._handle_reply(endpoint, attempt, reply)
+            return
+        wait_us = self.witnesses.hold(read, endpoint, reply, group.sent_us, self.now_us)
+        if group.is_in_flight and group.message_ids[-1] == reply.id:
+            self._pause(group, wait_us)
+
+    def _handle_answer(self, endpoint: int, reply: Reply) -> None:
+        """Handle a witness's answer, and the leader's reply if that has waited only for this."""
+        read = self.witnesses.record_answer(endpoint, reply, self.now_us)
+        if read is not None and read.is_confirmed and read.held_reply is not None:
+            leader, held_reply = read.held_reply
+            if leader in self.nodes.endpoints:
+                self._handle_witnessed_reply(
+                    leader, self._attempts[read.message_id], read, held_reply
+                )
 
     def _handle_progress_notice(self, endpoint: int, notice: Reply) -> None:
         """Restart the timeout of an attempt that waits for the cluster, or for a large reply.
@@ -855,7 +939,7 @@ class RetryEngine:
             # The rejection is stale: the group has been resent, or is about to be.
             return
         endpoint = group.location
-        del self._attempts[group.message_ids.pop()]
+        self._forget_attempt(group.message_ids.pop())
         error = parse_error(rejection)
         if self.nodes.record_leader_hint(endpoint, error.leader, self.now_us):
             self._schedule_probe(self.now_us)
@@ -865,7 +949,7 @@ class RetryEngine:
             error.code is Code.CERTIFICATE_REQUIRED
             and 0 < self.nodes.endpoints[endpoint].auth_message_id < message_id
         ):
-            self.nodes.require_authentication(endpoint)
+            self._require_authentication(endpoint)
         if self._retry_immediately(group, message_id, error):
             return
         if error.applied == "no":
@@ -982,6 +1066,9 @@ class RetryEngine:
         elif self.now_us < group.retry_at_us:
             self._wake_at(group, min(group.retry_at_us, next_us))
         elif group.location == PAUSED:
+            for message_id in group.message_ids:
+                if witnessed := self._attempts[message_id].witnessed:
+                    self.witnesses.dismiss_late(witnessed)
             self._make_ready(group)
         elif self.now_us < group.last_deadline_us:
             self._handle_lost_attempt(group)

@@ -63,6 +63,7 @@ from tests.simulation.mutants.silent_leader import SILENT_LEADER
 from tests.simulation.mutants.space import SPACE
 from tests.simulation.mutants.take import TAKE
 from tests.simulation.mutants.watch_hints import WATCH_HINTS
+from tests.simulation.mutants.witnessed_reads import WITNESSED_READS
 from tests.simulation.scenarios import test_reads
 from tests.support.simulator import fault_profiles
 
@@ -554,12 +555,11 @@ CATALOGUE = (
         (
             Edit(
                 ClientReads,
-                "flush",
+                "_request_index",
                 "    number = self._tracker.add_sent_batch(",
                 "    if earlier := self._tracker.batches.get(getattr(self, 'last', 0)):\n"
                 "        earlier.requests += requests\n"
                 "        self._executions.pop(self.last, None)\n"
-                "        self._linearizable_reads = []\n"
                 "        return\n"
                 "    number = self.last = self._tracker.add_sent_batch(",
             ),
@@ -975,6 +975,7 @@ CATALOGUE = (
     *HEALTH,
     *WATCH_HINTS,
     *READ_CACHE,
+    *WITNESSED_READS,
     *RECREATED_CLUSTER,
     *PUSHES,
     *LOST_REVISIONS,

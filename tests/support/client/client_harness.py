@@ -61,6 +61,7 @@ class ClientHarness:
         *,
         certificate: bytes = b"",
         silent: bool = False,
+        may_ask_witnesses: bool = False,
     ) -> None:
         self.sent: list[SentOperation] = []
         self.messages: list[tuple[int, RequestMessage]] = []  # Each message with its endpoint.
@@ -73,7 +74,9 @@ class ClientHarness:
         self._validator = Validator(RequestLimits(), CURRENT_RELEASE.level)
         self._members_requests: list[SentOperation] = []
         addresses = [f"{name}:3000" for name in NODES[:nodes]]
-        self.retries = RetryEngine(addresses, self, Random(1), certificate=certificate)
+        self.retries = RetryEngine(
+            addresses, self, Random(1), certificate=certificate, may_ask_witnesses=may_ask_witnesses
+        )
         for endpoint in range(nodes):
             self.connect(endpoint)
 
@@ -117,6 +120,7 @@ class ClientHarness:
                     "leader": self.leader,
                     "term": 1,
                     "members": (),
+                    "feature_level": CURRENT_RELEASE.level,
                 }
                 self.retries.received(sent.endpoint, pack_replies(build_reply(sent, result)))
 

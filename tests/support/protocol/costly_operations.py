@@ -76,6 +76,7 @@ def build_operation(name: str, prefix: bytes) -> RawOp:
         "snapshot": {},
         "space": {"prefix": prefix},
         "members": {},
+        "witness": {},
         "status": {},
         "tail": {},
         "member_list": {},

@@ -42,9 +42,9 @@ class SimulatedEngine:
 
     Requests are lost while `can_send` is false, and replies while `can_receive` is false. A
     connection that has lost a frame is reset once both are true again. `request_us` and `reply_us`
-    are the one-way latencies. With the probability `reply_loss`, a reply is dropped although its
-    connection stays open, as when the node's send queue is full. The client can reach only
-    `nodes`, or all if that is empty.
+    are the one-way latencies, to which `distances_us` adds more for some nodes. With the
+    probability `reply_loss`, a reply is dropped although its connection stays open, as when the
+    node's send queue is full. The client can reach only `nodes`, or all if that is empty.
     """
 
     sockets_changed = False
@@ -75,6 +75,7 @@ class SimulatedEngine:
         self.can_receive = True
         self.request_us = 200
         self.reply_us = 200
+        self.distances_us: dict[str, int] = {}
         self.reply_loss = 0.0
         self.received_bytes = 0
         self.wall_offset_s = 0.0  # How far the process's wall clock is ahead.
@@ -192,6 +193,7 @@ class SimulatedEngine:
     def _next_arrival_us(self, endpoint: int, *, is_reply: bool) -> int:
         direction = endpoint, is_reply
         when_us = self._world.now_us + (self.reply_us if is_reply else self.request_us)
+        when_us += self.distances_us.get(self._world.names[endpoint], 0)
         self._arrivals[direction] = max(self._arrivals.get(direction, 0), when_us)
         return self._arrivals[direction]
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+from dkv.client import Client
 from dkv_services.check.linearizability import write_line
 from dkv_services.check.linearizability.recorder import Recorder
 from tests.support.processes.cluster import Cluster
@@ -24,6 +25,7 @@ from tests.system.chaos.verification import verify_run
 
 _WRITERS_PER_CLIENT = 4
 _READERS_PER_CLIENT = 2
+_WITNESSED_READERS = 2
 # This is shorter than many faults, so that some calls are rejected or have an unknown outcome.
 _CALL_TIMEOUT_S = 2.5
 
@@ -44,6 +46,7 @@ class Report:
         timeline: A line for each fault.
         problems: The violations that were found. The run has passed if there are none.
         summary: Statistics about the operations.
+        witnessed_reads: The number of reads whose leader a client has confirmed itself.
     """
 
     options: RunOptions
@@ -51,6 +54,7 @@ class Report:
     timeline: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     summary: str = ""
+    witnessed_reads: int = 0
 
 
 def choose_cluster_size(kind: str, rng: Random) -> int:
@@ -63,7 +67,8 @@ def perform_run(options: RunOptions, directory: Path) -> Report:
     hosts = ChaosHosts(directory, choose_cluster_size(options.kind, rng))
     with hosts.cluster as cluster, ExitStack() as clients:
         cluster.serve()
-        workload = _create_workload(cluster, rng, clients)
+        witnessed_clients = _connect_witnessed_clients(cluster, clients)
+        workload = _create_workload(cluster, rng, clients, witnessed_clients)
         report = Report(options, len(cluster.names))
         # A placeholder in case the run fails early. The counts are the writes with an unknown
         # outcome, and those of them that the log shows as applied.
@@ -71,6 +76,11 @@ def perform_run(options: RunOptions, directory: Path) -> Report:
         # Catch every failure, so that the evidence is saved before the file systems disappear.
         try:
             _inject_faults(hosts, workload, rng, report)
+            report.witnessed_reads = sum(
+                kv._engine.retries.witnesses.read_count for kv in witnessed_clients
+            )
+            if not report.witnessed_reads:
+                report.problems.append("no read was witnessed")
             clients.close()
             result = verify_run(hosts, workload.history)
         except ChaosError as error:
@@ -84,11 +94,23 @@ def perform_run(options: RunOptions, directory: Path) -> Report:
         return report
 
 
-def _create_workload(cluster: Cluster, rng: Random, clients: ExitStack) -> Workload:
+def _connect_witnessed_clients(cluster: Cluster, clients: ExitStack) -> list[Client]:
+    """Return clients for one reader each, so that no read joins a batch or waits for a write."""
+    result = []
+    for _ in range(_WITNESSED_READERS):
+        kv = clients.enter_context(cluster.client(principal="c1", timeout=_CALL_TIMEOUT_S))
+        kv._engine.insist_on_witnesses()
+        result.append(kv)
+    return result
+
+
+def _create_workload(
+    cluster: Cluster, rng: Random, clients: ExitStack, witnessed_clients: list[Client]
+) -> Workload:
     """Pin three clients to one node each, and let the others use all nodes."""
     pinned_nodes = rng.sample(cluster.names, 3)
     writers = []
-    readers = []
+    readers = [Recorder(kv, "c1") for kv in witnessed_clients]
     for index in range(CLIENT_COUNT):
         name = f"c{index + 1}"
         nodes = pinned_nodes[index : index + 1]
@@ -144,7 +166,10 @@ def print_report(report: Report, elapsed_s: float) -> None:
     )
     for line in report.timeline:
         print(f"  {line}")
-    print(f"  {len(report.timeline)} faults; {report.summary}; {elapsed_s:.0f} s in total")
+    print(
+        f"  {len(report.timeline)} faults; {report.summary}; {report.witnessed_reads} reads "
+        f"witnessed; {elapsed_s:.0f} s in total"
+    )
     for problem in report.problems[:10]:
         print(f"  PROBLEM {problem}")
     sys.stdout.flush()

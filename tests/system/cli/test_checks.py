@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from dkv.client._engine.witnesses import Witnesses
 from dkv.testing import MemoryCluster
 from dkv_cli.exit_codes import Exit
 from dkv_services.check.linearizability import KeyVerdict, check, read_history, write_line
-from dkv_services.check.linearizability.recorder import Recorder
+from dkv_services.check.linearizability.recorder import AsyncRecorder, Recorder
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.dkvctl import Ctl
 from tests.support.waiting import WAIT_TIMEOUT_S
@@ -27,6 +28,25 @@ def test_linearizability_check_passes_and_removes_its_keys(
     assert all(f"{operation.node} " in output for operation in history if operation.node)
     with shared_cluster.client() as kv:
         assert kv.count(b"dkvctl-check/") == 0
+
+
+@pytest.mark.parametrize("believes_witnesses", [True, False])
+def test_linearizability_check_needs_witnessed_reads(
+    shared_cluster: Cluster, tmp_path: Path, monkeypatch, believes_witnesses: bool
+) -> None:
+    async def read_often(recorder: AsyncRecorder, key: bytes) -> None:
+        for _ in range(100 - len(recorder.history)):
+            await get(recorder, key)
+
+    # However slow the machine is, each reader makes enough reads.
+    get = AsyncRecorder.get
+    monkeypatch.setattr(AsyncRecorder, "get", read_often)
+    if not believes_witnesses:
+        monkeypatch.setattr(Witnesses, "choose", lambda *_arguments: None)
+    line = f"check linearizable -o json --clients=1 --seconds=1 --history={tmp_path / 'h'}"
+    output = shared_cluster.ctl(line, code=Exit.OK if believes_witnesses else Exit.UNHEALTHY)
+    report, _end = json.JSONDecoder().raw_decode(output)
+    assert bool(report["witnessed"]) == believes_witnesses
 
 
 def test_interrupted_check_cleans_up_and_keeps_its_history(

@@ -286,6 +286,17 @@ class ReadIndex(PeerMessage, frozen=True, tag=121):
     term: Uint = 0
 
 
+class WitnessedReadIndex(LocalMessage, frozen=True):
+    """Like `ReadIndex`, for one read whose client is asking followers to confirm the leader."""
+
+    batch: int
+    testimonies: bytes
+
+
+class AskWitness(LocalMessage, frozen=True):
+    """Request this node's `Testimony`, for the questions that clients have asked by now."""
+
+
 class AdminCall(PeerMessage, frozen=True, tag=122):
     """An administrative request for the leader, such as a membership change.
 
@@ -358,6 +369,20 @@ class LeaderChanged(LocalMessage, frozen=True):
     waiting_for: tuple[str, ...]
     feature_level: int = BOOTSTRAP_LEVEL
     is_level_stale: bool = False
+
+
+class WitnessedIndex(LocalMessage, frozen=True):
+    """Like `ReadIndexResponse`, but valid only if the client's witnesses confirm the leader."""
+
+    batch: int
+    index: int
+
+
+class Testimony(LocalMessage, frozen=True):
+    """The answer to `AskWitness`. The fields are those of `WitnessResult`."""
+
+    testimony: bytes
+    needed: int
 
 
 class JoinInfoChanged(LocalMessage, frozen=True):

@@ -15,9 +15,11 @@ from dkv_actors.core.messages.messages import (
     ReadIndex,
     ReadIndexResponse,
     Refused,
+    WitnessedReadIndex,
 )
 from dkv_actors.core.raft.core import Raft
-from dkv_actors.core.raft.roles import Follower, Role
+from dkv_actors.core.raft.reads import can_confirm_leader
+from dkv_actors.core.raft.roles import Role
 
 
 def forward_proposal(raft: Raft, role: Role, sender: Peer, msg: Propose) -> None:
@@ -43,17 +45,15 @@ def handle_proposals_lost(raft: Raft, _role: Role, _sender: Peer, msg: Proposals
     raft.send(GATEWAY, msg)
 
 
-def forward_read_index(raft: Raft, role: Role, sender: Peer, msg: ReadIndex) -> None:
+def forward_read_index(
+    raft: Raft, role: Role, sender: Peer, msg: ReadIndex | WitnessedReadIndex
+) -> None:
     """Forward a ReadIndex request to the leader, or reject it."""
     if sender != raft.me or role.leader is None:
         _reject(raft, sender, msg.batch)
         return
-    # The leader counts a request with the current term like a heartbeat response, as proof that it
-    # still leads (`dkv_actors.core.raft.reads`). If this node's disk was rolled back to an older
-    # copy, it may have forgotten voting for a newer leader, and the proof would be false. So it
-    # sends its term only after it has ruled out such a rollback.
-    can_confirm = isinstance(role, Follower) and role.passed_rollback_check
-    raft.send(role.leader, ReadIndex(msg.batch, term=raft.term if can_confirm else 0))
+    # The leader counts a request with the current term like a heartbeat response.
+    raft.send(role.leader, ReadIndex(msg.batch, term=raft.term if can_confirm_leader(role) else 0))
 
 
 def _reject(raft: Raft, sender: Peer, batch_id: int) -> None:

@@ -13,6 +13,7 @@ from dkv_actors.core.messages.messages import (
     AppendEntries,
     AppendRejected,
     AppliedUpTo,
+    AskWitness,
     BaseAdvanced,
     Chunk,
     ChunkRead,
@@ -39,6 +40,7 @@ from dkv_actors.core.messages.messages import (
     StallChanged,
     TimeoutNow,
     VoteResponse,
+    WitnessedReadIndex,
 )
 from dkv_actors.core.raft import (
     commit,
@@ -92,6 +94,8 @@ _FAST_PATH_TYPES = frozenset(
         Commit,
         Expedite,
         ReadIndex,
+        WitnessedReadIndex,
+        AskWitness,
         Heartbeat,
         HeartbeatResponse,
         ReadIndexResponse,
@@ -282,6 +286,8 @@ _ROUTES: dict[type[Message], _Route] = {
     ),
     ProposalsLost: _Route(Role, forwarding.handle_proposals_lost),
     ReadIndex: _Route(Leader, reads.handle_read_index, forwarding.forward_read_index),
+    WitnessedReadIndex: _Route(Leader, reads.handle_witnessed_read, forwarding.forward_read_index),
+    AskWitness: _Route(Role, reads.handle_ask_witness),
     ReadIndexResponse: _Route(Role, forwarding.handle_read_index_response),
     Refused: _Route(Role, forwarding.handle_refused),
     # Snapshots

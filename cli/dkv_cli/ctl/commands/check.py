@@ -1,7 +1,8 @@
 """`dkvctl check`: verify linearizability, and compare the state of the replicas.
 
-In the JSON output, "unknown" counts operations with an unknown outcome, and "window" is the
-counterexample: the part of a history that is not linearizable.
+In the JSON output, "unknown" counts operations with an unknown outcome, and "witnessed" counts
+reads whose leader the client has confirmed itself. "window" is the counterexample: the part of a
+history that is not linearizable.
 """
 
 import asyncio
@@ -60,7 +61,8 @@ def check() -> None:
     type=click.IntRange(1, 64),
     default=6,
     show_default=True,
-    help="Number of concurrent clients, spread across the nodes.",
+    help="Number of clients that read and write, spread across the nodes. For every three, one "
+    "more client only reads, from the leader.",
 )
 @click.option(
     "--keys",
@@ -100,6 +102,12 @@ def linearizable(
         raise CommandError(
             f"linearizability check did not pass (result: {report.verdict.value})", Exit.UNHEALTHY
         )
+    if result.lacks_witnesses:
+        raise CommandError(
+            "linearizability check is inconclusive, because no follower confirmed a read as a "
+            "witness; check the members with `dkvctl status`, and repeat it",
+            Exit.UNHEALTHY,
+        )
 
 
 def _print_workload_report(
@@ -116,7 +124,7 @@ def _print_workload_report(
             "These nodes did not respond and were not checked: "
             f"{', '.join(result.unresponsive_nodes)}."
         )
-    if report.verdict is KeyVerdict.LINEARIZABLE:
+    if report.verdict is KeyVerdict.LINEARIZABLE and not result.lacks_witnesses:
         lines += _SUCCESS_EXPLANATION
     record = {
         "history": str(path),
@@ -124,6 +132,7 @@ def _print_workload_report(
         "operations": report.operations,
         "unknown": report.unknown,
         "rejected": result.rejected,
+        "witnessed": result.witnessed_reads,
         "nodes": dict(_count_by_node(result)),
         "silent": result.unresponsive_nodes,
         "window": counterexample,
@@ -138,8 +147,9 @@ def _format_counts(result: WorkloadResult, report: Report) -> str:
     nodes = ", ".join(f"{name} {count:,}" for name, count in sorted(_count_by_node(result).items()))
     return (
         f"{report.operations:,} operations on {format_count(report.keys, 'key')}: {reads:,} "
-        f"reads, {report.operations - reads:,} writes. Responses by node: {nodes}. Operations "
-        f"with an unknown outcome: {report.unknown}. Rejected: {result.rejected}."
+        f"reads ({result.witnessed_reads:,} with witnesses), {report.operations - reads:,} writes. "
+        f"Responses by node: {nodes}. Operations with an unknown outcome: {report.unknown}. "
+        f"Rejected: {result.rejected}."
     )
 
 

@@ -1,6 +1,7 @@
 """A small random workload that records its history on a live cluster."""
 
 import asyncio
+import math
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -10,14 +11,25 @@ from typing import Any, NamedTuple
 from dkv._errors import Code
 from dkv._host.output_files import open_output
 from dkv._host.text import escape
+from dkv._protocol import ops
 from dkv.client import AsyncClient, RequestError
-from dkv_services.admin.monitoring.node_set import create_pinned_client, discover_nodes
+from dkv_services.admin.monitoring.node_set import create_pinned_client, discover_nodes, query_nodes
 from dkv_services.check.linearizability import RecordedOp, write_line
 from dkv_services.check.linearizability.recorder import AsyncRecorder, merge_histories
 from dkv_services.tool_errors import UnreachableError
 
 # Each client pauses for a random time between operations, to keep the load on the cluster low.
 _MAX_PAUSE_S = 0.004
+# One reader that uses all nodes is added for every so many clients, or fewer.
+_CLIENTS_PER_READER = 3
+# A reader measures its first reads, and asks witnesses only afterwards.
+_READS_BEFORE_WITNESSES = 50
+_INSPECTION_S = 1.0  # A frozen node delays the start by this much.
+
+
+class _ReadCounts(NamedTuple):
+    total: int
+    witnessed: int
 
 
 class WorkloadResult(NamedTuple):
@@ -28,21 +40,28 @@ class WorkloadResult(NamedTuple):
         rejected: The number of operations that were rejected, not counting failed conditions.
         errors: The errors of all clients.
         unresponsive_nodes: The nodes at which no operation completed.
+        witnessed_reads: The number of reads whose leader the client has confirmed itself.
+        lacks_witnesses: Whether there were none, although the cluster should have allowed some.
     """
 
     history: list[RecordedOp]
     rejected: int
     errors: list[RequestError]
     unresponsive_nodes: list[str]
+    witnessed_reads: int
+    lacks_witnesses: bool
 
 
 class Workload:
     """Concurrent clients that read and write the same few keys, each pinned to one node.
 
+    Unless `options` pin the client, a few more use all nodes, so that their reads are witnessed.
+    These only read, because a write would block at a partitioned leader, and miss its stale reads.
+
     Args:
         options: Keyword arguments for `AsyncClient`.
         prefix: The prefix of the test keys. Everything under it is deleted afterwards.
-        clients: The number of clients.
+        clients: The number of pinned clients.
         keys: The number of keys.
         notify: Receives warnings.
     """
@@ -108,21 +127,53 @@ class Workload:
         addresses = {name or address: address for address, name in nodes.items()}
         names = sorted(addresses)
         node_by_client = {index + 1: names[index % len(names)] for index in range(self._clients)}
+        reader_count = 0 if self._options["pin"] else math.ceil(self._clients / _CLIENTS_PER_READER)
+        expects_witnesses = reader_count > 0 and await self._has_witnesses(list(nodes))
         try:
             deadline = time.monotonic() + seconds
             async with asyncio.TaskGroup() as group:
                 for number, name in node_by_client.items():
                     group.create_task(self._run_client(number, addresses[name], deadline))
+                readers = [
+                    group.create_task(self._run_reader(self._clients + 1 + index, deadline))
+                    for index in range(reader_count)
+                ]
         finally:
             await self._clean_up()
         errors = [error for recorder in self._recorders for error in recorder.errors]
         history = self._history()
-        responsive = {node_by_client[int(op.client)] for op in history if op.is_known}
+        responsive = {node_by_client.get(int(op.client)) for op in history if op.is_known}
         unresponsive = sorted(set(node_by_client.values()) - responsive)
         rejected = sum(
             error.applied == "no" and error.code is not Code.CONDITION_FAILED for error in errors
         )
-        return WorkloadResult(history, rejected, errors, unresponsive)
+        counts = [reader.result() for reader in readers]
+        witnessed = sum(count.witnessed for count in counts)
+        had_chance = any(count.total > _READS_BEFORE_WITNESSES for count in counts)
+        lacks_witnesses = expects_witnesses and had_chance and not (witnessed or unresponsive)
+        return WorkloadResult(history, rejected, errors, unresponsive, witnessed, lacks_witnesses)
+
+    async def _has_witnesses(self, addresses: list[str]) -> bool:
+        """Return whether all nodes respond, support witnesses, and include a voting follower."""
+
+        async def inspect(kv: AsyncClient) -> bool:
+            consensus = (await kv.status()).consensus
+            is_supported = (await kv.members()).feature_level >= ops.Witness.kind.level
+            return is_supported and consensus.role == "follower" and not consensus.is_learner
+
+        answers = (await query_nodes(self._options, addresses, inspect, _INSPECTION_S)).values()
+        return True in answers and all(isinstance(answer, bool) for answer in answers)
+
+    async def _run_reader(self, number: int, deadline: float) -> _ReadCounts:
+        rng = Random(number)
+        async with AsyncClient(**self._options) as kv:
+            kv._engine.insist_on_witnesses()
+            recorder = AsyncRecorder(kv, number)
+            self._recorders.append(recorder)
+            while time.monotonic() < deadline:
+                await recorder.get(rng.choice(self._keys))
+                await asyncio.sleep(rng.uniform(0, _MAX_PAUSE_S))
+            return _ReadCounts(len(recorder.history), kv._engine.retries.witnesses.read_count)
 
     async def _run_client(self, number: int, address: str, deadline: float) -> None:
         rng = Random(number)

@@ -161,7 +161,7 @@ def test_extra_fields_and_malformed_replies_are_ignored() -> None:
         3,
         7,
         [7],
-        [7, 0, None, 5, [1], None, "later"],
+        [7, 0, None, 5, [1], None, False, "later"],
         ["7", 0, None, 5, []],
         [7, 0, None, 5, 1],
     ]

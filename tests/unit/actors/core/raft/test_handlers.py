@@ -10,6 +10,7 @@ from dkv_actors.core.messages import messages
 from dkv_actors.core.messages.messages import (
     PEER_MESSAGE_TYPES,
     AppliedUpTo,
+    AskWitness,
     BaseAdvanced,
     ChunkRead,
     ClusterMismatched,
@@ -25,6 +26,7 @@ from dkv_actors.core.messages.messages import (
     ReadIndex,
     Removed,
     StallChanged,
+    WitnessedReadIndex,
 )
 from dkv_actors.core.raft.handlers import HANDLERS, MESSAGES_WITH_TERM, ROLES
 
@@ -33,6 +35,8 @@ CONSENSUS_ACTOR_MESSAGES = {FromPeer, *NON_RAFT_MESSAGES}
 PEER_FILTER_MESSAGES = {Hello, ClusterMismatched, DiskReplaced, Removed}
 LOCAL_RAFT_MESSAGES = {
     ReadIndex,
+    WitnessedReadIndex,
+    AskWitness,
     Persisted,
     Fetched,
     BaseAdvanced,
@@ -56,6 +60,8 @@ OTHER_MESSAGE_NAMES = {
     "FromClient",
     "LeaderChanged",
     "LeaderAlive",
+    "Testimony",
+    "WitnessedIndex",
     "JoinInfoChanged",
     "Persist",
     "Fetch",
