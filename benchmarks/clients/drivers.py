@@ -122,6 +122,15 @@ async def async_calls(
         return await time_tasks(trial, steps)
 
 
+async def independent_gets(trial: Trial, *, clients: int) -> Run:
+    """Repeat a get in clients with their own connections, which cannot batch their requests."""
+    async with AsyncExitStack() as stack:
+        connections = [
+            await stack.enter_async_context(trial.store.connect_async()) for _ in range(clients)
+        ]
+        return await time_tasks(trial, [AsyncCaller(client).get for client in connections])
+
+
 async def open_loop(trial: Trial, *, per_second: float) -> Run:
     """Send puts and gets at a fixed average rate each, however slowly they are answered."""
     async with trial.store.connect_async() as client:

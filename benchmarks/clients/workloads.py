@@ -13,6 +13,7 @@ from benchmarks.clients.drivers import (
     events,
     failover,
     handovers,
+    independent_gets,
     load_long_list,
     open_loop,
 )
@@ -36,6 +37,8 @@ _FAST_CALL = Plan(Metric.MEDIAN_MS, rounds=7, seconds=0.2)
 _SLOW_CALL = Plan(Metric.MEDIAN_MS, rounds=5, seconds=0.45)
 _THROUGHPUT = Plan(Metric.PER_SECOND, rounds=5, seconds=0.4)
 _SLOW_THROUGHPUT = Plan(Metric.PER_SECOND, rounds=3, seconds=0.8)
+# Each client needs a few dozen reads to find out whether witnesses help it.
+_MANY_CLIENTS = Plan(Metric.PER_SECOND, rounds=3, seconds=2.0)
 _WRITE_THROUGHPUT = Plan(Metric.PER_SECOND, rounds=3, seconds=2.0, compacts=True)
 _OPEN_LOOP = Plan(Metric.P99_MS, rounds=3, seconds=3.0)
 _FAN_OUT = Plan(Metric.MEDIAN_MS, rounds=3, seconds=0.6)
@@ -71,6 +74,9 @@ CLIENT_WORKLOADS = (
     _PUT_64,
     ClientWorkload(
         "get-64", "64 tasks", _THROUGHPUT, partial(async_calls, AsyncCaller.get, tasks=64)
+    ),
+    ClientWorkload(
+        "get-200", "200 clients", _MANY_CLIENTS, partial(independent_gets, clients=200)
     ),
     ClientWorkload("list", "1,000 keys", _SLOW_CALL, partial(calls, Caller.list_short)),
     _LOCK,
