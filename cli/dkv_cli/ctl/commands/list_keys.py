@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import click
 
+from dkv._limits import MAX_LIST_LIMIT
 from dkv.client import Page
 from dkv.client._engine.calls import ListOptions
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
@@ -79,8 +80,7 @@ def list_keys(
             count = client.count(prefix, **options)
             print_result(output_format, {"count": count}, str(count))
             return
-        options["keys_only"] = keys_only
-        options["token"] = _parse_token(token)
+        options |= {"keys_only": keys_only, "limit": MAX_LIST_LIMIT, "token": _parse_token(token)}
         pages = client._list_pages(prefix, None, options, max_keys=limit)
         print_pages = _print_tree if tree else _PRINTERS[output_format]
         next_token = print_pages(_check_revision(pages, revision), keys_only)

@@ -8,7 +8,7 @@ from typing import IO, NamedTuple
 from dkv._host.files import FileError, is_file, open_input
 from dkv._host.output_files import is_stream
 from dkv._host.text_input import read_lines
-from dkv._limits import KIB
+from dkv._limits import KIB, MAX_LIST_LIMIT
 from dkv.client import Client
 from dkv_services.admin.import_export.export_format import ExportWriter, is_boundary
 from dkv_services.admin.import_export.progress import ProgressReporter
@@ -47,7 +47,7 @@ def write_export(
         RequestError: A read failed, for example because the revision was compacted.
     """
     total = client.count(prefix, revision=revision) if progress.is_shown else None
-    pages = client._list_pages(prefix, None, {"revision": revision})
+    pages = client._list_pages(prefix, None, {"revision": revision, "limit": MAX_LIST_LIMIT})
     first = next(pages)
     writer = ExportWriter(file, first.store_revision, prefix)
     leased_count = 0

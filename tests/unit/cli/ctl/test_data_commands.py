@@ -13,7 +13,7 @@ import pytest
 from dkv._compat.process_identity import describe_process
 from dkv._errors import Code, request_error
 from dkv._host.text import escape
-from dkv._limits import DEFAULT_LIST_LIMIT, MAX_KEY_BYTES
+from dkv._limits import MAX_KEY_BYTES
 from dkv._protocol.status import NodeStatus, StateMachineStatus
 from dkv.client import Client, ConditionFailed, Unavailable, Uncertain
 from dkv.client._results import Response
@@ -218,10 +218,11 @@ def test_tree_has_a_row_for_each_key_and_each_branch(ctl: Ctl) -> None:
 
 def test_tree_branch_continues_across_pages(ctl: Ctl) -> None:
     with ctl.kv.pipeline() as batch:
-        for number in range(DEFAULT_LIST_LIMIT + 1):
+        for number in range(5):
             batch.put(f"a/{number}", "")
-    rows = ctl.lines("list --tree")
-    assert (rows.count("a/"), len(rows)) == (1, DEFAULT_LIST_LIMIT + 3)
+    with patch("dkv_cli.ctl.commands.list_keys.MAX_LIST_LIMIT", 2):
+        rows = ctl.lines("list --tree")
+    assert (rows.count("a/"), len(rows)) == (1, 7)
 
 
 def test_list_at_a_past_revision(ctl: Ctl) -> None:
@@ -237,12 +238,21 @@ def test_json_of_several_pages_is_one_document(ctl: Ctl, limit: int, count: int)
     assert ctl.lines("list -o json")[1] == '  "items": [],'
     for number in range(7):
         ctl.run(f"put {number} v")
-    with patch("dkv.client._blocking.methods.DEFAULT_LIST_LIMIT", 2):
+    with patch("dkv_cli.ctl.commands.list_keys.MAX_LIST_LIMIT", 2):
         text = ctl.run(f"list -o json --limit {limit}").stdout
     document = json.loads(text)
     assert text == json.dumps(document, indent=2) + "\n"
     assert [int(item["key"]) for item in document["items"]] == list(range(count))
     assert (document["count"], bool(document["token"])) == (count, count < 7)
+
+
+def test_export_of_several_pages_omits_leased_keys(ctl: Ctl, tmp_path: Path) -> None:
+    for number in range(7):
+        ctl.run(f"put {number} v" + (" --ttl 1h" if number == 4 else ""))
+    with patch("dkv_services.admin.import_export.exporter.MAX_LIST_LIMIT", 2):
+        ctl.run(f"export {tmp_path.as_posix()}/keys")
+    lines = (tmp_path / "keys").read_text().splitlines()
+    assert lines[1:-1] == [f'{{"key": "{key}", "value": "v"}}' for key in "012356"]
 
 
 def test_page_token_is_tied_to_its_revision(ctl: Ctl) -> None:

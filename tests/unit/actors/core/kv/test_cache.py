@@ -69,6 +69,15 @@ def replica(tmp_path: Path) -> Iterator[DiskReplica]:
     replica.store.close()
 
 
+def test_page_reads_no_rows_beyond_its_size_limit(replica: DiskReplica) -> None:
+    for key in KEYS[:6]:
+        replica.request(("put", key, bytes(400 * KIB)))
+    replica.commit()
+    replica.store.row_reads = []
+    items, *_ = replica.read("list").result
+    assert len(items) == len(replica.store.row_reads) == 3
+
+
 def test_page_reads_only_its_missing_rows(replica: DiskReplica) -> None:
     for key in KEYS[:150:3]:
         replica.value(key)
