@@ -1,8 +1,8 @@
 """Classify what an application's code raises, which need not be an `Exception`.
 
 `gevent.Timeout`, `pytest.fail` and the panic of a Rust extension derive from `BaseException`, and
-the task groups of trio and anyio wrap even Ctrl-C in a `BaseExceptionGroup`. The rules are in
-docs/recipes.md.
+the task groups of trio and anyio wrap even Ctrl-C in a `BaseExceptionGroup`. The rules are in the
+docstring of `dkv.recipes`.
 """
 
 import asyncio
