@@ -2,6 +2,7 @@
 
 The node returns pages, which all show the store at the revision of the first page. This module
 collects these pages. With a limit, it keeps only the items that can still be part of the response.
+If those are a few of many, it reads the later pages without values, and then only their values.
 
 `EtcdCall.read` charges each page to the call's memory, and waits if memory is short.
 """
@@ -33,6 +34,8 @@ _SORT_KEYS = {
     pb.RangeRequest.VALUE: attrgetter("value"),
 }
 _COPY_BYTES_PER_STEP = MIB
+# A request for one value costs about as much as reading this many values in pages.
+_VALUES_PER_REQUEST = 200
 
 
 class _KeyValues(Protocol):
@@ -103,7 +106,8 @@ class RangeReader:
         """Read the whole range into one response."""
         first_page, header = await self._read_first_page(call)
         response = pb.RangeResponse(header=header)
-        await self.fill_response(call, first_page, response)
+        revision = self.first_op.revision or header.revision
+        await self.fill_response(call, first_page, response, revision)
         return response
 
     async def stream(self, call: EtcdCall) -> AsyncGenerator[pb.RangeStreamResponse, None]:
@@ -128,28 +132,39 @@ class RangeReader:
                 yield await _build_stream_response(items, summary if is_last else None)
 
     async def fill_response(
-        self, call: EtcdCall, first_page: ListResult, response: pb.RangeResponse
+        self, call: EtcdCall, first_page: ListResult, response: pb.RangeResponse, revision: int = 0
     ) -> None:
-        """Read the remaining pages, and set all fields of `response` except its header."""
+        """Read the remaining pages, and set all fields of `response` except its header.
+
+        `revision` is that of the first page. One in the middle of a transaction has none.
+        """
         self._fill_counts(first_page, response)
         if not (self._needs_sort or self._is_filtered):
             async with aclosing(self._pages(call, first_page)) as pages:
                 async for page in pages:
                     await move_items(page.items, response.kvs)
             return
-        items, response.more = await self.read_items(call, first_page)
+        defers_values = bool(revision) and self._needs_few_values(first_page.total)
+        items, response.more = await self.read_items(call, first_page, keys_only=defers_values)
+        if defers_values:
+            items = [await self._add_value(call, item, revision) for item in items]
         if self._request.keys_only and not self.first_op.keys_only:
             items = [replace(item, value=None) for item in items]  # Only read for sorting.
         await move_items(items, response.kvs)
 
-    async def read_items(self, call: EtcdCall, first_page: ListResult) -> tuple[list[Item], bool]:
+    async def read_items(
+        self, call: EtcdCall, first_page: ListResult, *, keys_only: bool = False
+    ) -> tuple[list[Item], bool]:
         """Read the remaining pages. Return the items, and whether the limit has cut off others."""
         items: list[Item] = []
         has_more = False
-        async with aclosing(self._pages(call, first_page)) as pages:
+        async with aclosing(self._pages(call, first_page, keys_only)) as pages:
             async for page in pages:
-                items += filter(self._matches, page.items)
-                _release(call, filterfalse(self._matches, page.items))
+                if self._is_filtered:
+                    items += filter(self._matches, page.items)
+                    _release(call, filterfalse(self._matches, page.items))
+                else:
+                    items += page.items
                 page.items.clear()
                 if 0 < self._limit < len(items):
                     self._sort(items)
@@ -161,12 +176,30 @@ class RangeReader:
         self._sort(items)
         return items, has_more
 
+    def _needs_few_values(self, key_count: int) -> bool:
+        if self._request.keys_only or self._request.sort_target == pb.RangeRequest.VALUE:
+            return False
+        return 0 < self._limit * _VALUES_PER_REQUEST < key_count
+
+    async def _add_value(self, call: EtcdCall, item: Item, revision: int) -> Item:
+        if item.value is not None:
+            return item
+        op = replace(self.first_op, start=item.key, limit=1, revision=revision)
+        reply = await call.read(replace(op, total=False, serializable=True))
+        _release(call, [item])
+        return ListResult.from_wire(reply.result).items[0]
+
     def _fill_counts(self, first_page: ListResult, response: pb.RangeResponse) -> None:
         response.count = 0 if self._is_empty else first_page.total
         response.more = 0 < self._limit < response.count and not self._request.count_only
 
-    async def _pages(self, call: EtcdCall, result: ListResult) -> AsyncGenerator[_Page, None]:
+    async def _pages(
+        self, call: EtcdCall, result: ListResult, keys_only: bool = False
+    ) -> AsyncGenerator[_Page, None]:
         """Yield the first page, which is `result`, and then read and yield the others."""
+        # This node served the first page, so it has the revision without asking the leader.
+        op = replace(self.first_op, total=False, serializable=True)
+        op = replace(op, keys_only=keys_only or op.keys_only)
         # The node may return a token even if none of the remaining keys existed at this revision.
         wanted = min(self._limit, result.total) if self._node_applies_limit else result.total
         count = 0
@@ -177,7 +210,8 @@ class RangeReader:
             yield page
             if page.is_last:
                 return
-            result = await self._read_next_page(call, token, count)
+            next_op = replace(op, token=token, limit=self._page_limit(count))
+            result = ListResult.from_wire((await call.read(next_op)).result)
 
     async def _read_first_page(self, call: EtcdCall) -> tuple[ListResult, pb.ResponseHeader]:
         reply = await call.read(replace(self.first_op, serializable=self._request.serializable))
@@ -186,12 +220,6 @@ class RangeReader:
         # revision, the header must have exactly the revision that was read.
         revision = page.current_revision if self._request.revision > 0 else reply.store_revision
         return page, call.header(revision)
-
-    async def _read_next_page(self, call: EtcdCall, token: bytes, item_count: int) -> ListResult:
-        limit = self._page_limit(item_count)
-        # This node served the first page, so it has the revision without asking the leader.
-        op = replace(self.first_op, token=token, total=False, limit=limit, serializable=True)
-        return ListResult.from_wire((await call.read(op)).result)
 
     def _page_limit(self, item_count: int) -> int:
         if self._node_applies_limit:

@@ -19,7 +19,7 @@ from dkv.client import Code, Compacted, Do, Uncertain
 from dkv.client._results import Response
 from dkv.testing import MemoryCluster
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
-from dkv_services.etcd.call import EtcdCall
+from dkv_services.etcd.call import ITEM_OVERHEAD_BYTES, EtcdCall
 from dkv_services.etcd.errors import INVALID_ARGUMENT, OUT_OF_RANGE, RESOURCE_EXHAUSTED, UNAVAILABLE
 from dkv_services.etcd.handlers import kv
 from dkv_services.etcd.node_view import NodeView
@@ -144,6 +144,47 @@ def test_multi_page_range_is_one_response(port: KvFixture) -> None:
         response = port.invoke(kv.range_, **ALL_KEYS, **options)
         assert (get_keys(response), response.more, response.count) == (expected, more, 7)
         assert len(port.call.ops) > 1
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_few_items_of_a_sorted_range_need_only_their_own_values(
+    port: KvFixture, monkeypatch: pytest.MonkeyPatch, is_old: bool
+) -> None:
+    monkeypatch.setattr("dkv_services.etcd.handlers.ranges._VALUES_PER_REQUEST", 2)
+    keys = port.fill(20, b"x" * 400 * KIB)
+    lease = port.admin.lease_grant(60)
+    port.admin.put(keys[0], "on the first page")
+    port.admin.put(keys[10], "leased", lease=lease)
+    revision = port.admin.put(keys[-1], "newest").mod_revision
+
+    def change_them() -> None:
+        port.admin.put(keys[10], "later")
+        port.admin.delete(keys[-1])
+
+    if is_old:
+        change_them()
+    port.call.after_request = change_them
+    options = {"limit": 3, "sort_target": BY_MOD, "sort_order": DESCEND}
+    response = port.invoke(kv.range_, **ALL_KEYS, **options, revision=revision if is_old else 0)
+    assert [(pair.key, pair.value, pair.lease) for pair in response.kvs] == [
+        (keys[-1], b"newest", 0),
+        (keys[10], b"leased", lease),
+        (keys[0], b"on the first page", 0),
+    ]
+    assert (response.more, response.count) == (True, 20)
+    assert port.call.ops == ["list"] * 4  # Two pages, and the values that the second lacks.
+    kept_bytes = sum(len(pair.key + pair.value) + ITEM_OVERHEAD_BYTES for pair in response.kvs)
+    assert port.call.account.response_bytes == kept_bytes
+
+
+def test_range_that_is_sorted_by_value_reads_all_values(
+    port: KvFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dkv_services.etcd.handlers.ranges._VALUES_PER_REQUEST", 2)
+    keys = port.fill(7, b"x" * 400 * KIB)
+    port.admin.put(keys[-1], "a")
+    response = port.invoke(kv.range_, **ALL_KEYS, limit=1, sort_target=pb.RangeRequest.VALUE)
+    assert get_keys(response) == keys[-1:]
 
 
 async def read_stream(call: EtcdCall, request: pb.RangeRequest) -> list[pb.RangeResponse]:
