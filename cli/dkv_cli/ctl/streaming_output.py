@@ -4,7 +4,7 @@ import os
 import signal
 import stat
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from threading import Thread
 
@@ -15,7 +15,7 @@ from dkv_services.formatting.json_values import JsonObject
 
 
 class RowStream:
-    """Prints and flushes one row at a time. The json format is printed as jsonl.
+    """Prints and flushes rows as they come. The json format is printed as jsonl.
 
     If standard output is a pipe, the process exits without cleanup as soon as the reader closes it.
     Otherwise `dkvctl watch KEY | head -1` would wait for another change.
@@ -32,12 +32,12 @@ class RowStream:
             if stat.S_ISFIFO(os.fstat(sys.stdout.fileno()).st_mode):
                 Thread(target=_exit_when_pipe_closes, daemon=True).start()
 
-    def add(self, record: JsonObject, cells: JsonObject) -> None:
-        """Print a row: `record` in the JSON formats, otherwise `cells`, its values by column."""
+    def add(self, records: list[JsonObject], to_cells: Callable[[JsonObject], JsonObject]) -> None:
+        """Print rows: `records` in the JSON formats, otherwise their values by column."""
         if self._output_format == "table":
-            self._table.add([cells])
+            self._table.add(list(map(to_cells, records)))
         else:
-            print_rows(self._output_format, [record], self._columns, lambda _record: cells)
+            print_rows(self._output_format, records, self._columns, to_cells)
         sys.stdout.flush()
 
 

@@ -16,6 +16,7 @@ from dkv_cli.ctl.streaming_output import RowStream
 from dkv_cli.log_output import logging_to_stderr
 from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import BYTES, COUNT, DURATION, KEY, TTL
+from dkv_services.formatting.json_values import JsonObject
 from dkv_services.formatting.text import format_lease_id
 from dkv_services.supervisor.with_lock import (
     TTL_SAFETY_MARGIN,
@@ -174,6 +175,10 @@ def _hold(
 
 
 def _observe(global_options: GlobalOptions, name: bytes, limit: int | None) -> None:
+    def to_cells(record: JsonObject) -> JsonObject:
+        needs_placeholder = record["token"] is None and global_options.output_format != "raw"
+        return record | {"value": "(no leader)"} if needs_placeholder else record
+
     with logging_to_stderr("dkv.client"), global_options.client() as client:
         stream = RowStream(global_options.output_format, ("token", "value"))
         for leader in islice(client.election(name).observe(), limit):
@@ -184,6 +189,4 @@ def _observe(global_options: GlobalOptions, name: bytes, limit: int | None) -> N
                 "author": leader and leader.author,
                 "lease": leader and format_lease_id(leader.lease),
             }
-            needs_placeholder = leader is None and global_options.output_format != "raw"
-            cells = record | {"value": "(no leader)"} if needs_placeholder else record
-            stream.add(record, cells)
+            stream.add([record], to_cells)

@@ -16,7 +16,11 @@ from dkv_cli.log_output import logging_to_stderr
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import BYTES, COUNT, REVISION
 from dkv_services.formatting.items import format_event_value, watch_event_to_json
+from dkv_services.formatting.json_values import JsonObject
 from dkv_services.supervisor.on_change import WatchRunner
+
+# The initial keys arrive together, and formatting all at once would multiply their memory.
+_MAX_BATCH_EVENTS = 1_000
 
 
 @click.command(cls=WrapperCommand)
@@ -94,13 +98,14 @@ def watch(
         "revision": watch_options["revision"] or 0,
     }
     click.get_current_context().with_resource(logging_to_stderr("dkv.client"))
-    events = _watch_events(global_options.client_options(), watch_options, limit)
+    batches = _watch_batches(global_options.client_options(), watch_options, limit)
     try:
         if command:
+            events = (event async for each in batches for event in each)
             asyncio.run(WatchRunner(command, log=print_note).run(events, batch))
         else:
             asyncio.run(
-                _print_events(global_options.output_format, events, watch_options["prev_kv"])
+                _print_events(global_options.output_format, batches, watch_options["prev_kv"])
             )
     except Compacted as error:
         hint = "use --initial to start from the current keys"
@@ -115,10 +120,10 @@ def watch(
         raise CommandError(f"{message}; {hint}", Exit.FAILED) from None
 
 
-async def _watch_events(
+async def _watch_batches(
     client_options: dict[str, Any], watch_options: dict[str, Any], limit: int | None
-) -> AsyncIterator[Event]:
-    """Yield up to `limit` events.
+) -> AsyncIterator[list[Event]]:
+    """Yield up to `limit` events, in lists of those that have arrived together.
 
     If --initial finds no keys, one progress event is yielded so that --batch still runs once.
     """
@@ -127,30 +132,35 @@ async def _watch_events(
         # With progress events, a frozen node is noticed within seconds.
         client.watch(**watch_options, progress=True) as watcher,
     ):
-        count = 0
         is_initial = watch_options["initial"]
-        while count != limit:
-            event = await anext(watcher)
-            if event.kind != "progress" or is_initial:
-                yield event
-            if event.kind != "progress":
-                count += 1
+        while limit != 0:
+            batch = await watcher.batch()
+            if is_initial and batch[0].kind == "progress":
+                yield batch[:1]
             is_initial = False
+            events = [event for event in batch if event.kind != "progress"][:limit]
+            for start in range(0, len(events), _MAX_BATCH_EVENTS):
+                yield events[start : start + _MAX_BATCH_EVENTS]
+            if limit is not None:
+                limit -= len(events)
 
 
-async def _print_events(output_format: str, events: AsyncIterator[Event], prev_kv: bool) -> None:
+async def _print_events(
+    output_format: str, batches: AsyncIterator[list[Event]], prev_kv: bool
+) -> None:
+    def to_cells(record: JsonObject) -> JsonObject:
+        is_table = output_format == "table"
+        return {
+            "revision": record["mod_revision"],
+            "op": f"{record['event']:6}" if is_table else record["event"],
+            "key": record["key"],
+            "prev_kv": record["prev_kv"] and record["prev_kv"]["value"],
+            "value": format_event_value(record) if is_table else record["value"],
+        }
+
     stream = RowStream(
         output_format, ("revision", "op", "key", *(["prev_kv"] if prev_kv else []), "value")
     )
-    async for event in events:
-        if event.kind == "progress":
-            continue
-        record = watch_event_to_json(event)
-        cells = record | {
-            "revision": event.mod_revision,
-            "op": event.kind,
-            "prev_kv": event.prev_kv and event.prev_kv.value,
-        }
-        if output_format == "table":
-            cells |= {"op": f"{event.kind:6}", "value": format_event_value(record)}
-        stream.add(record, cells)
+    async for events in batches:
+        if events[0].kind != "progress":
+            stream.add(list(map(watch_event_to_json, events)), to_cells)

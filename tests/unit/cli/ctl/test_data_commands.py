@@ -390,6 +390,16 @@ def test_watch_escapes_bytes_and_shows_why_a_key_was_deleted(ctl: Ctl) -> None:
     assert (last["key"], last["prev_kv"]["value"]) == ({"base64": "Lf8="}, "\x1b[2J\n")
 
 
+def test_watch_stops_at_its_limit_among_events_that_arrive_together(
+    ctl: Ctl, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dkv_cli.ctl.commands.watch._MAX_BATCH_EVENTS", 2)
+    for key in "abcde":
+        ctl.kv.put(key, "")
+    lines = ctl.lines("watch --prefix '' --initial --limit 3 -o jsonl")
+    assert [json.loads(line)["key"] for line in lines] == ["a", "b", "c"]
+
+
 def test_compacted_history_is_an_unmet_condition(ctl: Ctl) -> None:
     for value in "abc":
         ctl.kv.put("k", value)
