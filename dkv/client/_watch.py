@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, Self
 
-from msgspec import Struct
+from msgspec import Struct, convert
 from msgspec.structs import replace
 
 from dkv._compat import timers
@@ -87,7 +87,7 @@ def _parse_poll(result: tuple[Any, ...]) -> _PollResult:
     entries = []
     next_revision = 0
     # An event is the last of its revision if the next event has another, so work backwards.
-    for change in map(WatchEvent.from_wire, reversed(poll.events)):
+    for change in reversed(convert(poll.events, list[WatchEvent])):
         revision = change.mod_revision
         event = to_event(change, revision != next_revision, change.prev_kv)
         version_id = revision * MAX_SUB_REVISIONS + change.sub_revision

@@ -13,6 +13,7 @@ Each principal has its own job, so that one principal's watches cannot starve th
 from bisect import bisect_right
 from collections import OrderedDict, deque
 from functools import partial
+from itertools import compress
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -30,6 +31,7 @@ from dkv_actors.core.kv.response import OperationRejectedError, pack_rejection
 from dkv_actors.core.kv.sorted_set import SortedSet
 from dkv_actors.core.kv.state import ChangedKey, State
 from dkv_actors.core.kv.steps import KEYS_PER_STEP, OPERATION_US, STEP_US
+from dkv_actors.core.kv.version import Version
 from dkv_actors.core.limits import WATCH_MARGIN_MS, WATCH_RESPONSE_BYTES
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import AwaitChanges, MemberWatches, ReadResponse, WatchPush
@@ -349,7 +351,7 @@ class Watches:
 
     def _sync_step(self, state: State, poll: _Poll, group: _Group) -> None:
         now_us = self._runner.now_us
-        ids, through_id = self._find_changes(state, poll)
+        ids, through_id, loaded = self._find_changes(state, poll)
         if ids and now_us > poll.deadline_us:
             # Shed the load. Otherwise an overloaded node would spend all its time on responses
             # that no client is waiting for.
@@ -357,7 +359,7 @@ class Watches:
                 poll.batch, pack_rejection(Code.BUSY, state.revision, _OVERLOADED_MESSAGE)
             )
             return
-        events, size = poll.read(state, ids, through_id)
+        events, size = poll.read(state, ids, through_id, loaded)
         state.budget.charge(size // _BYTES_PER_US)
         is_synced = poll.position >= state.last_id
         grace_us = 0 if is_synced else _CATCH_UP_GRACE_US
@@ -393,11 +395,12 @@ class Watches:
         push = WatchPush((poll.batch, *[other.batch for other in others]), response)
         self._runner.outbox.append((Local.GATEWAY, push))
 
-    def _find_changes(self, state: State, poll: _Poll) -> tuple[list[int], int]:
+    def _find_changes(self, state: State, poll: _Poll) -> tuple[list[int], int, list[Version]]:
         """Find a poll's next changes in the cheapest source: the buffer, its keys, or a scan.
 
         Returns:
-            The version ids of the changes, and the id up to which that list is complete.
+            The version ids of the changes, the id up to which that list is complete, and their
+            versions if a scan has just read them.
 
         Raises:
             OperationRejectedError: The changes have been compacted.
@@ -408,11 +411,12 @@ class Watches:
         search = None
         if not is_buffered or len(recent) - first > _FEW_CHANGES:
             if poll.is_single_key_unchanged(state):
-                return [], state.last_id
+                return [], state.last_id, []
             search = self._searches.advance(state, poll, self._estimate_scan_us(state, poll))
         if search and search.is_complete:
             # A filter may drop some changes, so offer more than the poll asks for.
-            return search.changes_after(poll.position, poll.op.limit + KEYS_PER_STEP)
+            return *search.changes_after(poll.position, poll.op.limit + KEYS_PER_STEP), []
+        scanned: list[Version] = []
         if is_buffered:
             stop = first + _MIN_RECENT_CHANGES
             changes = recent[first:stop]
@@ -420,26 +424,25 @@ class Watches:
         elif poll.is_compacted(state, poll.position + 1):
             raise poll.compacted_error(state)
         elif search and search.has_turn and not self._cached_segment(poll.position):
-            return [], poll.position
+            return [], poll.position, []
         else:
             after_id = poll.position
-            segment = self._cached_segment(after_id) or self._read_segment(state, after_id)
+            if not (segment := self._cached_segment(after_id)):
+                scanned = state.store.scan(after_id, _SEGMENT_BYTES)
+                segment = self._add_segment(state, after_id, scanned)
             changes = segment.changes[_index_after(segment.changes, after_id) :]
             through_id = segment.through_id
         state.budget.charge(len(changes) // _COMPARISONS_PER_US)
         start, end = poll.range
-        ids = [
-            change.version_id
-            for change in changes
-            if start <= change.key and (not end or change.key < end)
-        ]
+        matches = [start <= change.key and (not end or change.key < end) for change in changes]
+        ids = [change.version_id for change in compress(changes, matches)]
         # A compacted change can be delivered as long as its version is still in the store. Versions
         # up to `purged_id` may already have been deleted.
         if ids and ids[0] <= state.purged_id and poll.is_compacted(state, ids[0]):
             raise poll.compacted_error(state)
         if search:
             search.record_scan(len(changes), len(ids), poll.op.limit)
-        return ids, through_id
+        return ids, through_id, list(compress(scanned, matches))
 
     def _estimate_scan_us(self, state: State, poll: _Poll) -> int:
         count = state.keys.count_versions_after(poll.position)
@@ -453,13 +456,12 @@ class Watches:
                 return segment
         return None
 
-    def _read_segment(self, state: State, after_id: int) -> _ChangeSegment:
-        """Read the next segment of the history from the store.
+    def _add_segment(self, state: State, after_id: int, versions: list[Version]) -> _ChangeSegment:
+        """Turn the versions that follow an id in the store into a segment of the history.
 
         When another node fails, thousands of watches move here and need the same history. The
         segment is therefore cached, and all polls for which it has no events skip it right away.
         """
-        versions = state.store.scan(after_id, _SEGMENT_BYTES)
         next_versions = state.store.scan(versions[-1].id, 1) if versions else []
         through_id = next_versions[0].id - 1 if next_versions else state.last_id
         keys = sorted([version.key for version in versions])

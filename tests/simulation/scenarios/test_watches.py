@@ -63,7 +63,7 @@ def test_catching_up_watches_share_history_scans() -> None:
         keys = [event_keys(world.wait_for_outcome(request_id)) for request_id in request_ids]
     assert keys == [[b"%d/0" % (n % 5)] for n in range(500)]
     calls = {getattr(stat.code, "co_name", ""): stat.callcount for stat in profile.getstats()}
-    assert 0 < calls["_read_segment"] < 40
+    assert 0 < calls["_add_segment"] < 40
 
 
 def test_watch_of_few_keys_does_not_scan_other_history() -> None:

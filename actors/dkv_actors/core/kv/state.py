@@ -11,6 +11,8 @@ from itertools import islice
 from typing import NamedTuple
 from zlib import crc32
 
+from msgspec import Struct
+
 from dkv._errors import Code, ExitCode, FatalError
 from dkv._limits import INT_MAX, KIB, MAX_SUB_REVISIONS
 from dkv._protocol import ops
@@ -53,7 +55,7 @@ MAX_RECENT_HASHES = 4_096
 _MAX_REPORTED_HASHES = 8
 
 
-class ChangedKey(NamedTuple):
+class ChangedKey(Struct, frozen=True, gc=False):
     """A put or delete, reduced to what is needed to match it against watches."""
 
     version_id: int

@@ -54,7 +54,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
     count(ChangeSearch, "step")
     count(ChangeSearch, "_visit")
-    count(Watches, "_read_segment")
+    count(Watches, "_add_segment")
     return calls
 
 
@@ -83,7 +83,7 @@ def replay(replica: Replica, prefix: bytes, revision: int, limit: int) -> list[b
 
 def test_polls_of_a_quiet_prefix_share_one_search(replica: Replica, calls: Counter[str]) -> None:
     assert replay(replica, b"few/", 1, 50) == [b"few/%d" % (n % 200) for n in range(ROUNDS)]
-    assert calls["_read_segment"] == 1
+    assert calls["_add_segment"] == 1
     assert calls["_visit"] < 2 * ROUNDS
 
 
@@ -102,5 +102,5 @@ def test_search_for_too_many_changes_gives_way_to_the_scan(
 ) -> None:
     monkeypatch.setattr(change_search, "MAX_CHANGES", 1_000)
     assert replay(replica, b"hot/", 1, 1_000) == [b"hot/%d" % (n % 10) for n in range(10 * ROUNDS)]
-    assert calls["_read_segment"] > 1
+    assert calls["_add_segment"] > 1
     assert calls["_visit"] < 10 * ROUNDS

@@ -10,6 +10,7 @@ from dkv._packing import pack
 from dkv._protocol.cursor import Cursor, read_cursor
 from dkv._protocol.ops import operation
 from dkv._protocol.ranges import end_of_prefix
+from dkv_actors.core.kv.reads.change_search import ChangeSearches
 from dkv_actors.core.kv.reads.range_index import KeyRange
 from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.limits import WATCH_HINT_RETENTION_US
@@ -124,3 +125,24 @@ def test_each_poll_receives_exactly_the_changes_in_its_range(seed: int) -> None:
         runner.now_us += WATCH_HINT_RETENTION_US
         runner.run()
     assert (polls, len(watches), len(runner), watches._groups) == ({}, 0, 0, {})
+
+
+def test_replay_reads_each_version_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    replica = create_bootstrapped_replica()
+    state = replica.state
+    start_revision = state.revision + 1
+    keys = [b"%d/%03d" % (number % 2, number) for number in range(100)]
+    replica.request(txn(*[("put", key, key) for key in keys]))
+    monkeypatch.setattr(state.cache, "get_many", lambda *_: pytest.fail("read a second time"))
+    monkeypatch.setattr(ChangeSearches, "advance", lambda *_: None)  # The poll must scan.
+    runner = JobRunner(state)
+    op = operation("watch", start=b"1/", end=b"10", revision=start_revision)
+    Watches(runner).add(AwaitChanges(1, 50, pack([op]), Caller("a", "reader"), 60_000))
+    runner.run()
+    (response,) = next(msg for to, msg in runner.outbox if to is GATEWAY).responses
+    ((raw_events, *_progress),) = unpack_response(response).results
+    events = [WatchEvent(*fields) for fields in raw_events]
+    assert events
+    assert [(event.key, event.value) for event in events] == [
+        (key, key) for key in keys[1::2][: len(events)]
+    ]

@@ -17,6 +17,8 @@ Comparing revisions would not do, because the evidence disappears once the clust
 watch's revision again. A cursor from before the terms that `terms.py` keeps is accepted unchecked.
 """
 
+from collections.abc import Sequence
+
 from msgspec import Raw
 from msgspec.msgpack import encode
 from msgspec.structs import replace
@@ -142,13 +144,16 @@ class WatchPoll:
         start, end = self.range
         return end == start + b"\0" and 0 < latest_id(state.key_index.get(start)) <= self.position
 
-    def read(self, state: State, ids: list[int], through_id: int) -> tuple[list[Raw], int]:
+    def read(
+        self, state: State, ids: list[int], through_id: int, loaded: Sequence[Version] = ()
+    ) -> tuple[list[Raw], int]:
         """Read events, and advance to `through_id` or until the response is full.
 
         Args:
             state: The state to read.
             ids: The sorted ids of all changes in the range between `position` and `through_id`.
             through_id: The version id up to which `ids` is complete.
+            loaded: The versions with these ids, if the caller has read them already.
 
         Returns:
             The events that pass the filter, and the number of bytes read from the store.
@@ -159,14 +164,16 @@ class WatchPoll:
         events: list[Raw] = []
         size = 0
         count = 0
-        while count < len(ids) and len(events) < self.op.limit and size < WATCH_RESPONSE_BYTES:
-            batch = ids[count : count + self.op.limit - len(events)]
-            for version in state.cache.get_many(batch, WATCH_RESPONSE_BYTES - size):
+        op = self.op
+        while count < len(ids) and len(events) < op.limit and size < WATCH_RESPONSE_BYTES:
+            batch = slice(count, count + op.limit - len(events))
+            room = WATCH_RESPONSE_BYTES - size
+            for version in loaded[batch] or state.cache.get_many(ids[batch], room):
                 count += 1
                 size += version_bytes(version)
-                if self.op.only in ("", "deletes" if version.value is None else "puts"):
+                if not op.only or op.only == ("deletes" if version.value is None else "puts"):
                     previous = None
-                    if self.op.prev_kv and version.version != 1:
+                    if op.prev_kv and version.version != 1:
                         previous = self._read_previous(state, version)
                         size += version_bytes(previous)
                     events.append(_encode_event(version, previous))
