@@ -44,7 +44,7 @@ def _parse_arguments() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--rows", nargs="+", default=["*"], metavar="GLOB", help="such as keys/count or 'queue/*'")
-    add("--sizes", nargs=2, type=int, default=[130, 43_000], metavar=("SMALL", "LARGE"))
+    add("--sizes", nargs=2, type=int, default=[130, 61_000], metavar=("SMALL", "LARGE"))
     add("--rounds", type=int, default=3)
     add("--seed", type=int, default=1, help="chooses the names and values")
     args = parser.parse_args()
