@@ -5,7 +5,7 @@ the port's memory limit.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from dkv._limits import KIB
@@ -25,6 +25,7 @@ from dkv_services.etcd.transport.connection import CallMemory
 _LEADERLESS_OPERATIONS = (ops.Members, ops.Status)
 _UNANSWERED_CODES = (Code.TIMEOUT, Code.CONNECTION_LOST)
 ITEM_OVERHEAD_BYTES = 512  # Approximate memory of an item, excluding its key and value.
+_KEY_OVERHEAD_BYTES = 64  # The same for a bare key in a list.
 
 
 class EtcdCall:
@@ -186,7 +187,25 @@ def estimate_result_bytes(value: object) -> int:
 def _estimate_page_bytes(page: Any) -> int:
     """Estimate a `ListResult` in wire form, which is too slow with `estimate_result_bytes`."""
     items, *_ = page
-    return sum(len(key) + len(value or b"") + ITEM_OVERHEAD_BYTES for key, value, *_ in items)
+    return _estimate_items_bytes(items)
+
+
+def _estimate_items_bytes(items: Iterable[Any]) -> int:
+    """Estimate items in wire form, which start with the key and the value."""
+    return sum([len(item[0]) + len(item[1] or b"") + ITEM_OVERHEAD_BYTES for item in items])
+
+
+def estimate_events_bytes(result: Any) -> int:
+    """Estimate a `WatchResult` in wire form. An event ends with the previous item, or None."""
+    events, *_ = result
+    return _estimate_items_bytes(events) + _estimate_items_bytes(e[-1] for e in events if e[-1])
+
+
+def _estimate_leases_bytes(page: Any) -> int:
+    """Estimate a `LeasesResult` in wire form. A lease ends with its keys."""
+    leases, *_ = page
+    keys = [key for lease in leases for key in lease[-1]]
+    return len(leases) * ITEM_OVERHEAD_BYTES + len(keys) * _KEY_OVERHEAD_BYTES + sum(map(len, keys))
 
 
 def _estimate_get_bytes(result: Any) -> int:
@@ -197,4 +216,5 @@ def _estimate_get_bytes(result: Any) -> int:
 _ESTIMATORS: dict[type, Callable[[Any], int]] = {
     ops.Get: _estimate_get_bytes,
     ops.List: _estimate_page_bytes,
+    ops.Leases: _estimate_leases_bytes,
 }

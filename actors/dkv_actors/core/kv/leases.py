@@ -139,7 +139,9 @@ class LeasedKeys:
     def iter_from(self, lease: int, start: bytes = b"") -> Iterator[bytes]:
         """Iterate in order over a lease's keys from `start` on. They must not change meanwhile."""
         keys = self._keys_by_lease.get(lease)
-        return iter(()) if keys is None else keys.iter_from(start)
+        if keys is None:
+            return iter(())
+        return keys.iter_from(start) if start else iter(keys)
 
     def keys(self, lease: int) -> tuple[bytes, ...]:
         """Return a lease's keys, sorted so that all replicas delete them in the same order."""

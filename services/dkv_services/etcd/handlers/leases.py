@@ -190,8 +190,11 @@ async def list_leases(call: EtcdCall, _request: pb.LeaseLeasesRequest) -> pb.Lea
         expiries += [(lease.remaining_ms, lease.id) for lease in page.leases]
         if not token:
             break
-    statuses = (pb.LeaseStatus(ID=lease) for _remaining_ms, lease in sorted(expiries))
-    return pb.LeaseLeasesResponse(header=call.header(response.store_revision), leases=statuses)
+    result = pb.LeaseLeasesResponse(header=call.header(response.store_revision))
+    add_status = result.leases.add
+    for _remaining_ms, lease in sorted(expiries):
+        add_status().ID = lease
+    return result
 
 
 async def _await_renewal(

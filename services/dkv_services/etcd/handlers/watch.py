@@ -24,7 +24,7 @@ from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple
 
-from dkv._limits import MIB
+from dkv._limits import KIB, MIB
 from dkv._protocol import ops
 from dkv._protocol.ranges import KeyRange
 from dkv._protocol.results import UNKNOWN_ACCESS_VERSION
@@ -32,7 +32,7 @@ from dkv.client import Compacted, Denied, Invalid, RequestError
 from dkv.client._results import Response
 from dkv_actors.core.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS
 from dkv_services.etcd.budgets import RequestKind
-from dkv_services.etcd.call import EtcdCall, estimate_result_bytes
+from dkv_services.etcd.call import EtcdCall, estimate_events_bytes
 from dkv_services.etcd.errors import UNAVAILABLE, EtcdError, to_etcd_error, too_many_requests
 from dkv_services.etcd.handlers.watch_feed import WatchFeed, watch_weight
 from dkv_services.etcd.handlers.watch_history import (
@@ -56,6 +56,9 @@ _MAX_SEPARATE_RESPONSES = 16
 _MAX_INDIVIDUAL_AUTH_CHECKS = 4  # More watches than this are reauthorized in bulk.
 _RETRY_S = 0.1
 _COPY_BYTES_PER_STEP = MIB
+# A batch from history reads its last, partial revision in vain, so it should not be small. One
+# response of the node can be larger than this.
+_MIN_CATCH_UP_BYTES = 512 * KIB
 # A queued response reserves this multiple of its size for its encoding, which is larger in JSON.
 # Otherwise a change that many streams have queued could exceed the memory limit when they send it.
 _ENCODING_FACTOR = 2
@@ -530,7 +533,7 @@ class _Stream:
 
     async def _execute_and_charge(self, op: ops.Watch) -> Response:
         reply = await self.call.execute(op)
-        self.call.charge_response(estimate_result_bytes(reply.result))
+        self.call.charge_response(estimate_events_bytes(reply.result))
         return reply
 
     async def _read(self, watch: _Watch) -> ChangeBatch:
@@ -550,7 +553,7 @@ class _Stream:
             start=watch.keys.start,
             end=watch.keys.end,
         )
-        min_bytes = 2 * limits.fragment_bytes if watch.fragment else 0
+        min_bytes = 2 * limits.fragment_bytes if watch.fragment else _MIN_CATCH_UP_BYTES
         try:
             return await read(min_bytes=min_bytes, prev_kv=watch.prev_kv)
         except Compacted as error:

@@ -1,9 +1,10 @@
 """Reads complete revisions from the node's history, and converts their changes to etcd events."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
+from msgspec import convert
 from msgspec.structs import replace
 
 from dkv._limits import MAX_SUB_REVISIONS, MAX_WATCH_CREDIT_BYTES
@@ -49,33 +50,32 @@ class KeyChange:
         event: An event from the node's `watch` operation (see docs/protocol.md).
     """
 
-    __slots__ = ("_encoded", "_encoded_previous", "is_deletion", "key", "revision")
+    __slots__ = ("_encoded", "_encoded_previous", "_size", "is_deletion", "key", "revision")
 
-    def __init__(self, event: Sequence[Any]) -> None:
-        item = WatchEvent.from_wire(event)
-        self.key = item.key
-        self.revision = item.mod_revision
-        self.is_deletion = item.value is None
+    def __init__(self, event: WatchEvent) -> None:
+        self.key = event.key
+        self.revision = event.mod_revision
+        self.is_deletion = event.value is None
         message = pb.Event()
         if self.is_deletion:
             message.type = pb.Event.DELETE
             message.kv.key = self.key
             message.kv.mod_revision = self.revision
         else:
-            fill_key_value(message.kv, item)
+            fill_key_value(message.kv, event)
         self._encoded = message.SerializeToString()
+        self._size = OVERHEAD_BYTES + len(self.key) + len(self._encoded)
         self._encoded_previous = b""
-        if item.prev_kv:
+        if event.prev_kv:
             message.Clear()
-            fill_key_value(message.prev_kv, item.prev_kv)
+            fill_key_value(message.prev_kv, event.prev_kv)
             self._encoded_previous = message.SerializeToString()
 
     def size(self, prev_kv: bool = True) -> int:
         """Estimate the event's memory in bytes, with or without the previous value."""
-        size = OVERHEAD_BYTES + len(self.key) + len(self._encoded)
         if prev_kv and self._encoded_previous:
-            size += OVERHEAD_BYTES + len(self._encoded_previous)
-        return size
+            return self._size + OVERHEAD_BYTES + len(self._encoded_previous)
+        return self._size
 
     def add_to(self, response: pb.WatchResponse, prev_kv: bool) -> None:
         """Append the event to a response, with or without the previous value."""
@@ -227,7 +227,7 @@ async def read_changes(
     while True:
         reply = await send(ops.Watch(access=after.access_version, **origin, **arguments))
         result = WatchResult.from_wire(reply.result)
-        new_changes = [KeyChange(event) for event in result.events]
+        new_changes = list(map(KeyChange, convert(result.events, list[WatchEvent])))
         changes += new_changes
         size += sum(change.size() for change in new_changes)
         if result.complete_revision >= reply.store_revision or (

@@ -49,7 +49,8 @@ def list_leases(state: State, op: ops.Leases, caller: Caller) -> Steps[bytes]:
 def _read_lease(state: State, caller: Caller, lease: int, start_key: bytes) -> LeasesResult:
     if lease not in state.leases.by_id:
         return LeasesResult([], token=b"")
-    keys = tuple(islice(_visible_keys(state, caller, lease, start_key), MAX_LIST_LIMIT + 1))
+    permissions = state.access.permissions_for(caller)
+    keys = tuple(islice(_visible_keys(state, permissions, lease, start_key), MAX_LIST_LIMIT + 1))
     count = len(take_within_size(MAX_LIST_BYTES, keys[:MAX_LIST_LIMIT], len))
     next_key = keys[count] if count < len(keys) else b""
     return LeasesResult([_build_row(state, lease, keys[:count])], token=next_key)
@@ -74,7 +75,7 @@ def _read_all_leases(state: State, caller: Caller, start_lease: int) -> Steps[Le
             continue
         if state.budget.spent_us >= limit_us or size >= MAX_LIST_BYTES:
             return LeasesResult(rows, token=lease.to_bytes(_LEASE_ID_BYTES))
-        keys = tuple(islice(_visible_keys(state, caller, lease), _PREVIEW_KEY_COUNT))
+        keys = tuple(islice(_visible_keys(state, permissions, lease), _PREVIEW_KEY_COUNT))
         rows.append(_build_row(state, lease, keys))
         size += sum(map(len, keys))
     return LeasesResult(rows, token=b"")
@@ -89,11 +90,18 @@ def _is_own(state: State, name: str, permissions: Permissions, lease: int) -> bo
     return owner == name
 
 
-def _visible_keys(state: State, caller: Caller, lease: int, start: bytes = b"") -> Iterator[bytes]:
-    permissions = state.access.permissions_for(caller)
+def _visible_keys(
+    state: State, permissions: Permissions, lease: int, start: bytes = b""
+) -> Iterator[bytes]:
     keys = state.leased_keys.iter_from(lease, start)
+    return keys if permissions.reads_all else _skip_hidden(state, permissions, lease, keys)
+
+
+def _skip_hidden(
+    state: State, permissions: Permissions, lease: int, keys: Iterator[bytes]
+) -> Iterator[bytes]:
     while key := next(keys, b""):
-        if permissions.reads_all or permissions.covers(key, key + b"\0", write=False):
+        if permissions.covers(key, key + b"\0", write=False):
             yield key
         elif next_granted := permissions.next_bound(key, write=False):
             # Skip the hidden keys in one go, because there may be millions.
