@@ -10,13 +10,11 @@ from dkv.client._engine import calls
 from dkv.client._engine.calls import OMITTED, CallSpec, Key
 from dkv.client._engine.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS, CallResult, DoneCallback
 from dkv.client._plans import copies
-from dkv.client._procedure import Procedure
+from dkv.client._procedure import MAX_CALLS_IN_FLIGHT, Procedure
 from dkv.client._results import Deleted, Outcome, Written
 from dkv.client._txn import Compare, Do, transact
 
 T = TypeVar("T")
-# Stay well below a node's limit of 32,768 concurrent requests from all clients.
-_MAX_IN_FLIGHT = 4_096
 
 # Queues a call, and returns its encoded size in bytes.
 BeginCall = Callable[[CallSpec[Any], DoneCallback], int]
@@ -248,7 +246,7 @@ class Pipeline:
         self._buffered_calls += 1
         # Send as soon as the buffered calls fill one message.
         if self._buffered_calls >= MAX_GROUP_CALLS or self._buffered_bytes >= MAX_GROUP_BYTES:
-            self._send(_MAX_IN_FLIGHT)
+            self._send(MAX_CALLS_IN_FLIGHT)
         return pending
 
     def _fail(self, request: CallSpec[T], error: RequestError) -> PendingResult[T]:

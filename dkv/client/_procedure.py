@@ -12,14 +12,18 @@ from dkv.client._engine.calls import CallSpec
 
 T = TypeVar("T")
 Procedure = Generator[Sequence[CallSpec[Any]], Sequence[Any], T]
+# Stay well below a node's limit of 32,768 concurrent requests from all clients.
+MAX_CALLS_IN_FLIGHT = 4_096
 
 
 def call_all(requests: Sequence[CallSpec[T]]) -> Procedure[Sequence[T]]:
     """Make several calls at once, and return their results, or raise the first one's error."""
-    results = (yield requests) if requests else ()
-    for result in results:
-        if isinstance(result, RequestError):
-            raise result
+    results: list[T] = []
+    for start in range(0, len(requests), MAX_CALLS_IN_FLIGHT):
+        for result in (yield requests[start : start + MAX_CALLS_IN_FLIGHT]):
+            if isinstance(result, RequestError):
+                raise result
+            results.append(result)
     return results
 
 

@@ -36,9 +36,11 @@ def delete_in_batches(op: ops.DeleteRange) -> Procedure[int]:
         ]
         total += sum(batch.deleted for batch in batches)
         if errors:
-            with after_change(f"deleting {total:,} of the keys" if total else ""):
-                # A rejection must not hide that another batch may have been applied.
-                raise min(errors, key=lambda error: isinstance(error, Rejected))
+            # A rejection must not hide that another batch may have been applied.
+            error = min(errors, key=lambda error: isinstance(error, Rejected))
+            count = f"{total:,}" if isinstance(error, Rejected) else f"at least {total:,}"
+            with after_change(f"deleting {count} of the keys" if total else ""):
+                raise error
         if not all(batch.more for batch in batches):
             return total
         requests = [request] * _BATCHES_IN_FLIGHT

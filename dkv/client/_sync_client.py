@@ -9,7 +9,7 @@ calls, so they run on a background thread with its own `AsyncClient`.
 import inspect
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
@@ -27,7 +27,7 @@ from dkv.client._engine import calls
 from dkv.client._engine.calls import CallSpec, Key
 from dkv.client._engine.core import Engine, closed_error
 from dkv.client._engine.early_read import EarlyRead
-from dkv.client._engine.grouping import DoneCallback
+from dkv.client._engine.grouping import CallResult, DoneCallback
 from dkv.client._locks.blocking import Election, LeaderPermit, Lock, Permit
 from dkv.client._pipeline import Pipeline
 from dkv.client._tracing import TRACING_API, active_spans
@@ -358,13 +358,24 @@ class Client(SyncMethods):
     def _call_batch(
         self, requests: Sequence[CallSpec[T]], timeout: float | None
     ) -> Sequence[T | RequestError]:
-        with self.pipeline() as pipeline:
-            for request in requests:
-                pipeline._start(request, timeout)
-        return pipeline.results()
+        if timeout is not None:
+            requests = [request.with_timeout(timeout) for request in requests]
+        spans = active_spans() if requests and TRACING_API in sys.modules else None
+        with spans.span(requests[0].op[0]) if spans else nullcontext():
+            outcomes = self._driver.call_all(requests, self.timeout)
+        return [
+            _parse(request, outcome) for request, outcome in zip(requests, outcomes, strict=True)
+        ]
 
     def _begin(self, driver: SharedEngine, request: CallSpec[Any], done: DoneCallback) -> int:
         return driver.begin(request, self.timeout, done)
+
+
+def _parse(request: CallSpec[T], outcome: CallResult | RequestError) -> T | RequestError:
+    try:
+        return outcome if isinstance(outcome, RequestError) else request.parse(outcome)
+    except RequestError as error:
+        return error
 
 
 class NodeClient(Client):

@@ -16,7 +16,7 @@ session each, and a user's sessions are limited.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
 from functools import partial
@@ -86,42 +86,52 @@ class SharedEngine:
         Raises:
             RequestError: The call failed or timed out.
         """
+        (outcome,) = self.call_all((request,), timeout_s)
+        if isinstance(outcome, RequestError):
+            try:
+                raise outcome
+            finally:
+                # Its traceback holds this frame. A cycle would keep the callers' variables alive.
+                del outcome
+        return outcome
+
+    def call_all(
+        self, requests: Sequence[CallSpec[Any]], timeout_s: float
+    ) -> list[CallResult | RequestError]:
+        """Send requests together, and wait for their outcomes. An interruption cancels them."""
         notice_fork()
         # A signal handler or finalizer that has interrupted this thread's own call would deadlock
         # if it waited in the queue behind that call.
         if self._is_nested() or not self._may_stay_connected:
             other = self._create_temporary()
             try:
-                return other._call(request, timeout_s)
+                return other._call_all(requests, timeout_s)
             finally:
                 other.close()
-        return self._call(request, timeout_s)
+        return self._call_all(requests, timeout_s)
 
-    def _call(self, request: CallSpec[Any], timeout_s: float) -> CallResult:
-        outcomes: list[CallResult | RequestError | None] = []
+    def _call_all(
+        self, requests: Sequence[CallSpec[Any]], timeout_s: float
+    ) -> list[CallResult | RequestError]:
+        outcomes: dict[int, Any] = {}
 
-        def done(response: CallResult | None, error: RequestError | None) -> None:
-            outcomes.append(error or response)
+        def done(index: int, response: CallResult | None, error: RequestError | None) -> None:
+            outcomes.setdefault(index, error or response)
 
-        call = self._engine.call(request, timeout_s, done)
-        if request.early is None:
-            self._actions.append(partial(self._engine.begin, call))
-        else:
-            self._actions.append(partial(self._take_over, request.early, call))
+        calls: list[Call] = []
         try:
-            self._wait(self._queue, lambda: outcomes)
+            for index, request in enumerate(requests):
+                call = self._engine.call(request, timeout_s, partial(done, index))
+                calls.append(call)
+                if request.early is None:
+                    self._actions.append(partial(self._engine.begin, call))
+                else:
+                    self._actions.append(partial(self._take_over, request.early, call))
+            self._wait(self._queue, lambda: len(outcomes) == len(calls))
         except BaseException:
-            self._actions.append(partial(self._engine.cancel, call))
+            self._actions.extend([partial(self._engine.cancel, call) for call in calls])
             raise
-        outcome = outcomes[0]
-        if isinstance(outcome, RequestError):
-            try:
-                raise outcome
-            finally:
-                # Its traceback holds this frame. A cycle would keep the callers' variables alive.
-                del outcome, outcomes[:]
-        assert outcome is not None
-        return outcome
+        return [outcomes[index] for index in range(len(calls))]
 
     @contextmanager
     def send_early(self, request: CallSpec[Any], timeout_s: float) -> Iterator[EarlyRead]:

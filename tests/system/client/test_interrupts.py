@@ -237,6 +237,63 @@ print(thread_count)
     assert output == ["None", "Rejected", "1"]
 
 
+def test_signal_handler_can_delete_many_keys(programs: Programs) -> None:
+    output = programs.run("""
+kv = client()
+with kv.pipeline() as pipeline:
+    for number in range(1_500):
+        pipeline.put(f"many/{number}", "v")
+
+def clean_up(*_):
+    print(kv.delete_prefix("many/"))
+    kv.close()
+
+signal.signal(signal.SIGTERM, clean_up)
+signal_when_blocked(signal.SIGTERM)
+
+def watch():
+    while True:
+        kv.execute(LONG_POLL)
+
+outcome(watch)
+kv.close()
+""")
+    assert output == ["1500"]
+
+
+def test_interrupted_deletion_does_not_go_on_later(programs: Programs) -> None:
+    """The connection refuses all batches after the first, which are then due to be resent."""
+    output = programs.run("""
+from dkv.client._engine.connections import NodeSockets
+
+kv = client()
+with kv.pipeline() as pipeline:
+    for number in range(1_500):
+        pipeline.put(f"interrupted/{number}", "v")
+send = NodeSockets.send
+NodeSockets.send = lambda *args: args[2].count(b"delete_range") < 2 and send(*args)
+poll_sockets = kv._driver._poll_sockets
+
+def interrupt_while_paused():
+    if any(len(group.calls) > 1 for group in kv._engine.retries._groups):
+        raise KeyboardInterrupt
+    return poll_sockets()
+
+kv._driver._poll_sockets = interrupt_while_paused
+try:
+    kv.delete_prefix("interrupted/")
+except KeyboardInterrupt:
+    NodeSockets.send = send
+    del kv._driver._poll_sockets
+time.sleep(0.05)  # The pause before a resend is over.
+kv.put("interrupted/new", "v")
+kv.put("other", "v")
+print(kv.count("interrupted/"))
+kv.close()
+""")
+    assert output == ["501"]
+
+
 def test_abandoned_call_is_not_sent_later(programs: Programs) -> None:
     """The node is paused, so the calls are still waiting for a session when they are abandoned."""
     output = programs.run("""

@@ -604,9 +604,9 @@ def test_partial_delete_says_how_far_it_came(ctl: Ctl, error: Exception, code: E
         patch.object(Client, "_try_call", return_value=Response((5, True), store_revision=1)),
         patch.object(Client, "_call_batch", return_value=[error] * 4),
     ):
-        assert (
-            "failed after deleting 5 of the keys" in ctl.run("delete a --prefix --yes", code).stderr
-        )
+        message = ctl.run("delete a --prefix --yes", code).stderr
+    count = "at least 5" if isinstance(error, Uncertain) else "5"
+    assert f"failed after deleting {count} of the keys" in message
 
 
 @pytest.mark.parametrize("line", ["user add app --role reader", "role assign reader app"])
