@@ -218,7 +218,12 @@ class WatermarkStore(Protocol):
 
     Writes happen one at a time and in order, so a crash leaves the previous one intact. Once a
     background write has failed, every method but `close` raises its `FatalError`.
+
+    Attributes:
+        busy_since_us: The monotonic time at which the unfinished background write began, or 0.
     """
+
+    busy_since_us: int
 
     def read(self) -> Watermark | None:
         """Return the newest intact watermark, or None if there is none."""

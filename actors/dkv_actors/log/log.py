@@ -85,6 +85,7 @@ _LARGE_WRITE_BYTES = 128 * KIB
 # An entry may take this much disk space in addition to its payload.
 _ENTRY_OVERHEAD_BYTES = 8 * KIB
 
+_SLOW_WATERMARK_US = 2 * MS
 # A step of shrinking holds up writes for seven syncs. While they keep coming, it runs this rarely.
 _BUSY_SHRINK_INTERVAL_US = 30 * SECOND
 # With less available space, shrinking does not wait, so that it ends before the disk is low and
@@ -196,6 +197,8 @@ class Log:
             size > _LARGE_WRITE_BYTES
             or now_us >= self.deadline
             or (needs_sync and self._sync_latency.is_slow(now_us))
+            # The disk may hang, and only the watermark's thread has met that so far.
+            or 0 < self._watermark_store.busy_since_us < now_us - _SLOW_WATERMARK_US
         )
 
     def handle(self, batch: list[Message], now: Instant) -> Outbox:

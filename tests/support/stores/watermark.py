@@ -23,6 +23,7 @@ class MemoryWatermarkStore(MemoryStoreBase):
         schedule: Callable[[Callable[[], None]], None] = lambda finish: finish(),
     ) -> None:
         super().__init__(disk)
+        self.busy_since_us = 0
         self._schedule = schedule
         self._sequence = 0
         self._error: FatalError | None = None  # Of a background write.

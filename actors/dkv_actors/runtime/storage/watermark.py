@@ -40,11 +40,7 @@ _ACK = struct.Struct(">qq")
 
 
 class FileWatermarkStore:
-    """A `WatermarkStore` backed by a file, which is created if necessary.
-
-    Attributes:
-        busy_since_us: The monotonic time at which the unfinished background write began, or 0.
-    """
+    """A `WatermarkStore` backed by a file, which is created if necessary."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -172,6 +172,15 @@ def test_only_small_writes_to_fast_disk_are_predicted_fast() -> None:
     assert not log.may_be_slow([small], 0)
 
 
+def test_write_is_predicted_slow_while_the_watermark_hangs() -> None:
+    """Otherwise the event loop would make the write itself, and hang too."""
+    harness = LogHarness()
+    small = harness.next_persist(KIB)
+    harness.log._watermark_store.busy_since_us = MS
+    assert not harness.log.may_be_slow([small], 2 * MS)
+    assert harness.log.may_be_slow([small], 10 * MS)
+
+
 def test_status_reports_start_time_of_blocked_write() -> None:
     """`busy_since_us` is when the actor began its current batch of messages, or 0 if it is idle."""
     start_times = []
