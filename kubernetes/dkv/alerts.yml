@@ -97,13 +97,13 @@ groups:
 
       - alert: DkvHighErrorRate
         # Only server-side failures count, not application errors such as a failed condition. Connection setup
-        # and status polling are excluded, because they succeed even during an outage.
+        # and status polling are excluded, as are questions to witnesses, because they succeed even during an outage.
         expr: |-
           sum without (op, outcome) (rate(dkv_gateway_requests_total{
-            op!~"members|authenticate|status",
+            op!~"members|authenticate|status|witness",
             outcome=~"busy|timeout|no_leader|not_leader|not_ready|bootstrapping|disk_low|quota_exceeded|too_many_sessions|lease_limit_exceeded"
           }[5m]))
-          / sum without (op, outcome) (rate(dkv_gateway_requests_total{op!~"members|authenticate|status"}[5m]))
+          / sum without (op, outcome) (rate(dkv_gateway_requests_total{op!~"members|authenticate|status|witness"}[5m]))
           > 0.05
         for: 10m
         labels: {severity: page}
