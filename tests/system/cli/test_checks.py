@@ -42,11 +42,20 @@ def test_linearizability_check_needs_witnessed_reads(
     get = AsyncRecorder.get
     monkeypatch.setattr(AsyncRecorder, "get", read_often)
     if not believes_witnesses:
-        monkeypatch.setattr(Witnesses, "choose", lambda *_arguments: None)
+        monkeypatch.setattr(Witnesses, "choose", lambda *_arguments, **_options: None)
     line = f"check linearizable -o json --clients=1 --seconds=1 --history={tmp_path / 'h'}"
     output = shared_cluster.ctl(line, code=Exit.OK if believes_witnesses else Exit.UNHEALTHY)
     report, _end = json.JSONDecoder().raw_decode(output)
     assert bool(report["witnessed"]) == believes_witnesses
+
+
+def test_linearizability_check_without_a_write_is_inconclusive(
+    shared_cluster: Cluster, tmp_path: Path
+) -> None:
+    line = f"check linearizable --seconds=0.1 --history={tmp_path / 'h'}"
+    output = shared_cluster.ctl(line, code=Exit.UNHEALTHY, principal="reader")
+    assert "no write succeeded: permission denied" in output
+    assert "Verified" not in output
 
 
 def test_interrupted_check_cleans_up_and_keeps_its_history(

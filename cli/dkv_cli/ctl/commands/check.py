@@ -61,8 +61,7 @@ def check() -> None:
     type=click.IntRange(1, 64),
     default=6,
     show_default=True,
-    help="Number of clients that read and write, spread across the nodes. For every three, one "
-    "more client only reads, from the leader.",
+    help="Number of clients that read and write, spread across the nodes.",
 )
 @click.option(
     "--keys",
@@ -88,8 +87,9 @@ def linearizable(
 ) -> None:
     """Read and write test keys on all nodes, and check that the results are linearizable.
 
-    The keys start with dkvctl-check/ and are deleted afterwards. Prints what was verified. Exits
-    with code 8 if linearizability is violated or the check is inconclusive.
+    The keys start with dkvctl-check/ and are deleted afterwards. Without --pin, two further clients
+    only read, and confirm the leader with witnesses. Prints what was verified. Exits with code 8 if
+    linearizability is violated or the check is inconclusive.
     """
     run_id = token_hex(4)
     path = history or Path(f"dkvctl-check-{run_id}.jsonl")
@@ -102,12 +102,8 @@ def linearizable(
         raise CommandError(
             f"linearizability check did not pass (result: {report.verdict.value})", Exit.UNHEALTHY
         )
-    if result.lacks_witnesses:
-        raise CommandError(
-            "linearizability check is inconclusive, because no follower confirmed a read as a "
-            "witness; check the members with `dkvctl status`, and repeat it",
-            Exit.UNHEALTHY,
-        )
+    if result.doubt:
+        raise CommandError(f"linearizability check is inconclusive: {result.doubt}", Exit.UNHEALTHY)
 
 
 def _print_workload_report(
@@ -124,7 +120,7 @@ def _print_workload_report(
             "These nodes did not respond and were not checked: "
             f"{', '.join(result.unresponsive_nodes)}."
         )
-    if report.verdict is KeyVerdict.LINEARIZABLE and not result.lacks_witnesses:
+    if report.verdict is KeyVerdict.LINEARIZABLE and not result.doubt:
         lines += _SUCCESS_EXPLANATION
     record = {
         "history": str(path),

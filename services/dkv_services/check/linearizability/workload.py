@@ -1,7 +1,6 @@
 """A small random workload that records its history on a live cluster."""
 
 import asyncio
-import math
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -20,8 +19,7 @@ from dkv_services.tool_errors import UnreachableError
 
 # Each client pauses for a random time between operations, to keep the load on the cluster low.
 _MAX_PAUSE_S = 0.004
-# One reader that uses all nodes is added for every so many clients, or fewer.
-_CLIENTS_PER_READER = 3
+_READERS = 2
 # A reader measures its first reads, and asks witnesses only afterwards.
 _READS_BEFORE_WITNESSES = 50
 _INSPECTION_S = 1.0  # A frozen node delays the start by this much.
@@ -41,7 +39,7 @@ class WorkloadResult(NamedTuple):
         errors: The errors of all clients.
         unresponsive_nodes: The nodes at which no operation completed.
         witnessed_reads: The number of reads whose leader the client has confirmed itself.
-        lacks_witnesses: Whether there were none, although the cluster should have allowed some.
+        doubt: What the run has failed to test, or an empty string if nothing.
     """
 
     history: list[RecordedOp]
@@ -49,13 +47,13 @@ class WorkloadResult(NamedTuple):
     errors: list[RequestError]
     unresponsive_nodes: list[str]
     witnessed_reads: int
-    lacks_witnesses: bool
+    doubt: str
 
 
 class Workload:
     """Concurrent clients that read and write the same few keys, each pinned to one node.
 
-    Unless `options` pin the client, a few more use all nodes, so that their reads are witnessed.
+    Unless `options` pin the client, two more use all nodes, so that their reads are witnessed.
     These only read, because a write would block at a partitioned leader, and miss its stale reads.
 
     Args:
@@ -127,7 +125,7 @@ class Workload:
         addresses = {name or address: address for address, name in nodes.items()}
         names = sorted(addresses)
         node_by_client = {index + 1: names[index % len(names)] for index in range(self._clients)}
-        reader_count = 0 if self._options["pin"] else math.ceil(self._clients / _CLIENTS_PER_READER)
+        reader_count = 0 if self._options["pin"] else _READERS
         expects_witnesses = reader_count > 0 and await self._has_witnesses(list(nodes))
         try:
             deadline = time.monotonic() + seconds
@@ -150,8 +148,12 @@ class Workload:
         counts = [reader.result() for reader in readers]
         witnessed = sum(count.witnessed for count in counts)
         had_chance = any(count.total > _READS_BEFORE_WITNESSES for count in counts)
-        lacks_witnesses = expects_witnesses and had_chance and not (witnessed or unresponsive)
-        return WorkloadResult(history, rejected, errors, unresponsive, witnessed, lacks_witnesses)
+        doubt = ""
+        if not any(op.is_known and op.op != "get" for op in history):
+            doubt = f"no write succeeded: {errors[-1]}" if errors else "no write succeeded"
+        elif expects_witnesses and had_chance and not (witnessed or unresponsive):
+            doubt = "no follower confirmed a read as a witness; check them with `dkvctl status`"
+        return WorkloadResult(history, rejected, errors, unresponsive, witnessed, doubt)
 
     async def _has_witnesses(self, addresses: list[str]) -> bool:
         """Return whether all nodes respond, support witnesses, and include a voting follower."""
@@ -181,6 +183,7 @@ class Workload:
             recorder = AsyncRecorder(kv, number)
             self._recorders.append(recorder)
             count = 0
+            await recorder.put(rng.choice(self._keys), b"%d.0" % number)  # However short the run.
             while time.monotonic() < deadline:
                 count += 1
                 await random_operation(
