@@ -75,9 +75,7 @@ CLIENT_WORKLOADS = (
     ClientWorkload(
         "get-64", "64 tasks", _THROUGHPUT, partial(async_calls, AsyncCaller.get, tasks=64)
     ),
-    ClientWorkload(
-        "get-200", "200 clients", _MANY_CLIENTS, partial(independent_gets, clients=200)
-    ),
+    ClientWorkload("get-200", "200 clients", _MANY_CLIENTS, partial(independent_gets, clients=200)),
     ClientWorkload("list", "1,000 keys", _SLOW_CALL, partial(calls, Caller.list_short)),
     _LOCK,
     ClientWorkload(

@@ -48,7 +48,7 @@ from dkv.client._engine.calls import (
     as_name,
 )
 from dkv.client._engine.early_read import EarlyRead
-from dkv.client._engine.grouping import UNBATCHED
+from dkv.client._engine.grouping import EARLY_READS, UNBATCHED
 from dkv.client._engine.page_options import PageOptions
 from dkv.client._history import bounds, erasure, net, times
 from dkv.client._history.backwards import BackwardHistory
@@ -992,9 +992,7 @@ class SyncMethods(ABC):
         while request := follow(page):
             if timeout is not None:
                 request = request.with_timeout(timeout)
-            # The reply may lie unread while the caller is busy. The engine does not time an
-            # unbatched read, so it does not mistake that for a slow node.
-            ahead = replace(request, kind=UNBATCHED)
+            ahead = replace(request, kind=EARLY_READS if request.op[0] == "list" else UNBATCHED)
             with nullcontext() if is_first else self._send_early(ahead) as early:
                 yield page
                 page = self._call(replace(request, early=early))

@@ -38,9 +38,11 @@ PAUSED = -3  # Waiting for a backoff timer, or for a new connection.
 # The kinds of calls. A node rejects all writes of a message together, so only calls that would be
 # rejected for the same reasons may share a message. For example, PUTS are rejected if the disk is
 # full, unlike other WRITES, and ACCESS changes need the admin role. UNBATCHED calls are sent alone.
+# The replies to EARLY_READS may lie unread while the application is busy (`early_read.py`).
 PUTS = "puts"
 WRITES = "writes"
 READS = "reads"
+EARLY_READS = "early reads"
 ACCESS = "access"
 UNBATCHED = ""
 _WRITES = [op for op in OPERATIONS.values() if op.is_sequenced and op.role == BuiltInRole.WRITER]
@@ -284,7 +286,7 @@ class CallGroup:
     def may_be_witnessed(self) -> bool:
         """Whether this is a single, small, linearizable read of keys that has not been sent yet."""
         return (
-            self.kind == READS
+            self.kind in (READS, EARLY_READS)
             and len(self.calls) == 1
             and self.calls[0].prefers_leader
             and not self.attempt_count

@@ -67,6 +67,7 @@ from dkv._protocol.status import ClusterInfo
 from dkv._security.errors import CertificateError
 from dkv.client._connection_state import ConnectionMonitor
 from dkv.client._engine.grouping import (
+    EARLY_READS,
     PAUSED,
     QUEUED,
     READS,
@@ -567,7 +568,10 @@ class RetryEngine:
         is_eligible = (
             self._has_witnesses and group.may_be_witnessed and self.nodes.is_leader(endpoint)
         )
-        witnessed = self.witnesses.choose(message_id, endpoint) if is_eligible else None
+        is_timed = is_eligible and group.kind != EARLY_READS
+        witnessed = (
+            self.witnesses.choose(message_id, endpoint, is_timed=is_timed) if is_eligible else None
+        )
         frame = group.encode(
             message_id,
             # The lowest sequence number that the client may still retry.
@@ -582,11 +586,13 @@ class RetryEngine:
             self._pause(group, _BACKOFF_US)
             return
         self._attempts[message_id] = _Attempt(
-            group, group.calls, witnessed, is_eligible and not witnessed
+            group, group.calls, witnessed, is_timed and not witnessed
         )
         group.message_ids.append(message_id)
-        if is_eligible:
+        if witnessed:
             self.witnesses.ask(witnessed, self._send_question, self.now_us)
+        if is_timed:
+            self.witnesses.hold_trials(self._send_question, self.now_us)
         group.missing_results = len(group.calls)
         group.attempt_count += 1
         self._in_flight_bytes += len(frame) - group.sent_bytes

@@ -14,7 +14,8 @@ The rest of this module keeps witnesses from making reads slower:
 - A follower that is late or of no use is dismissed. It gets its next trial after a number of reads
   that grows with each dismissal, so that useless questions become rare.
 - A plain read's duration is measured again whenever reads have waited for their witnesses for a
-  few times as long. Until then, an outdated measurement cannot have cost much.
+  few times as long, or one read has waited longer than for the leader. Until then, an outdated
+  measurement cannot have cost much.
 """
 
 from collections import deque
@@ -39,10 +40,12 @@ _WAITS_PER_SAMPLE = 4
 # The bounds for the number of reads between a dismissal and the next trial.
 _MIN_BACKOFF = 4
 _MAX_BACKOFF = 1_024
-# After `insist`, a plain read counts as taking at least this long.
-_INSISTENT_PLAIN_US = 100 * MS
+# After `insist`, a plain read counts as taking twice as long as it does, and this much more.
+_INSISTENT_MARGIN_US = 100 * MS
 
 QUESTION = ops.Witness().to_wire()
+# Sends a question with the next message id to an endpoint, and returns that id.
+SendQuestion = Callable[[int], int]
 
 
 class _Follower(Struct, eq=False):
@@ -73,6 +76,7 @@ class WitnessedRead(Struct, eq=False):
         witnesses: The followers that are asked.
         testimonies: What it has promised to check.
         awaited: The witnesses whose answers are missing, by the message ids of their questions.
+        is_timed: Whether somebody waits for its replies, so that their delay is the nodes' own.
         is_refuted: Whether a witness has answered differently.
         held_reply: The leader's reply and its endpoint, while answers are missing.
         held_us: When that reply arrived.
@@ -82,6 +86,7 @@ class WitnessedRead(Struct, eq=False):
     witnesses: list[_Follower]
     testimonies: bytes
     awaited: dict[int, _Follower]
+    is_timed: bool
     is_refuted: bool = False
     held_reply: tuple[int, Reply] | None = None
     held_us: int = 0
@@ -115,7 +120,7 @@ class Witnesses:
     def __init__(self, nodes: NodeSelector) -> None:
         self.questions: dict[int, _Question] = {}
         self.read_count = 0
-        self._min_plain_us = 0
+        self._insists = False
         self._nodes = nodes
         self._leader_endpoint = -1
         self._followers: dict[int, _Follower] = {}
@@ -123,25 +128,27 @@ class Witnesses:
         self._read_number = 0
         self._plain_samples_us: deque[int] = deque(maxlen=_PLAIN_SAMPLES)
         self._plain_us = 0
-        self._waited_us = 0
+        self._patience_us = 0  # How much longer reads may wait before a new measurement.
 
     def insist(self) -> None:
         """Use witnesses even where they gain nothing, so that a check of correctness meets them."""
-        self._min_plain_us = _INSISTENT_PLAIN_US
+        self._insists = True
 
     # -- sending ---------------------------------------------------------------------------------
-    def choose(self, message_id: int, leader_endpoint: int) -> WitnessedRead | None:
+    def choose(
+        self, message_id: int, leader_endpoint: int, *, is_timed: bool
+    ) -> WitnessedRead | None:
         """Return how to witness a read, or None to send a plain one. Then call `ask`.
 
-        The read's questions get the message ids that follow its own.
+        If the reply may lie unread for a while, `is_timed` is false. The read's questions get the
+        message ids that follow its own.
         """
         if leader_endpoint != self._leader_endpoint:
             self._leader_endpoint = leader_endpoint
             self._followers.clear()
             self._plain_samples_us.clear()
         self._read_number += 1
-        if self._waited_us > _WAITS_PER_SAMPLE * self._plain_us:
-            self._waited_us = 0
+        if self._patience_us < 0:
             return None
         # Two endpoints may lead to the same node, whose testimony counts once.
         witnesses = {each.testimony: each for each in self._followers.values() if each.testimony}
@@ -150,21 +157,17 @@ class Witnesses:
         fastest = sorted(witnesses.values(), key=lambda each: each.answer_us)[: self._needed]
         testimonies = b"".join([each.testimony for each in fastest])
         return WitnessedRead(
-            message_id, fastest, testimonies, dict(enumerate(fastest, message_id + 1))
+            message_id, fastest, testimonies, dict(enumerate(fastest, message_id + 1)), is_timed
         )
 
-    def ask(self, read: WitnessedRead | None, send: Callable[[int], int], now_us: int) -> None:
-        """Send the questions of a read that has just been sent, and the trials that are due.
+    def ask(self, read: WitnessedRead, send: SendQuestion, now_us: int) -> None:
+        """Send the questions of a read that has just been sent."""
+        for witness in read.witnesses:
+            question = _Question(witness, now_us, read, witness.testimony)
+            self.questions[send(witness.endpoint)] = question
 
-        Args:
-            read: What `choose` has returned.
-            send: Sends a question with the next message id to an endpoint, and returns that id.
-            now_us: The monotonic time.
-        """
-        if read is not None:
-            for witness in read.awaited.values():
-                question = _Question(witness, now_us, read, witness.testimony)
-                self.questions[send(witness.endpoint)] = question
+    def hold_trials(self, send: SendQuestion, now_us: int) -> None:
+        """Send the trials that are due, beside a timed read that has just been sent."""
         if len(self._plain_samples_us) < _PLAIN_SAMPLES:
             return
         for endpoint in self._nodes.endpoints:
@@ -187,7 +190,12 @@ class Witnesses:
         """Record how long a read took for which `choose` has returned None."""
         if endpoint == self._leader_endpoint:
             self._plain_samples_us.append(duration_us)
-            self._plain_us = max(min(self._plain_samples_us), self._min_plain_us)
+            fastest_us = min(self._plain_samples_us)
+            self._plain_us = 2 * fastest_us + _INSISTENT_MARGIN_US if self._insists else fastest_us
+            self._patience_us = _WAITS_PER_SAMPLE * self._plain_us
+            for follower in self._followers.values():
+                if follower.answer_us >= self._plain_us:
+                    self._dismiss(follower)
 
     def hold(
         self, read: WitnessedRead, endpoint: int, reply: Reply, sent_us: int, now_us: int
@@ -210,8 +218,10 @@ class Witnesses:
         match reply.results:
             case [(bytes(testimony), int(needed), *_)] if needed > 0:
                 self._needed = needed
-        follower.answer_us = now_us - question.sent_us
         read = question.read
+        is_timed = read is None or read.is_timed
+        if is_timed:
+            follower.answer_us = now_us - question.sent_us
         if read is None:
             if follower.answer_us < _ADMISSION_SHARE * self._plain_us:
                 follower.testimony = testimony
@@ -221,8 +231,11 @@ class Witnesses:
             read.is_refuted = True
         if read.is_refuted or follower.answer_us >= self._plain_us:
             self._dismiss(follower)
-        if read.held_reply is not None and not read.awaited:
-            self._waited_us += now_us - read.held_us
+        if is_timed and read.held_reply is not None and not read.awaited:
+            waited_us = now_us - read.held_us
+            self._patience_us -= waited_us
+            if waited_us > read.held_us - question.sent_us and not self._insists:
+                self._patience_us = -1
         return read
 
     def dismiss_late(self, read: WitnessedRead) -> None:
@@ -264,4 +277,5 @@ class Witnesses:
 
     def _postpone_trial(self, follower: _Follower) -> None:
         follower.next_trial = self._read_number + follower.backoff
-        follower.backoff = min(2 * follower.backoff, _MAX_BACKOFF)
+        if not self._insists:
+            follower.backoff = min(2 * follower.backoff, _MAX_BACKOFF)

@@ -17,6 +17,7 @@ from tests.support.simulator.witnessed_reads import (
     count_questions,
     count_witnessed,
     followers,
+    insist_on_witnesses,
     warm_up,
 )
 from tests.support.simulator.world import World
@@ -177,3 +178,41 @@ def test_questions_count_as_requests_in_flight() -> None:
         world.send(follower, *[("witness",)] * 256)
     world.run(100 * MS)
     assert world.call(follower, "witness").code == "busy"
+
+
+def test_small_reads_after_large_ones_do_not_wait_for_distant_followers() -> None:
+    world = start_cluster()
+    with connect(world) as anna:
+        anna.run(anna.kv.put("large", bytes(100_000)))
+        anna.engine.limit_link(2_500_000)
+        anna.engine.distances_us = dict.fromkeys(followers(world), 4 * MS)
+        for _ in range(12):
+            anna.run(anna.kv.get("large"))
+        assert count_witnessed(anna)
+        assert all(us in TWO_TRIPS_US for us in time_reads(world, anna, 5)[1:])
+
+
+@pytest.mark.parametrize("pause_s", [0, 0.05])
+def test_pages_that_are_read_ahead_are_witnessed_however_busy_the_caller(pause_s: float) -> None:
+    async def read_all(client: ClientProcess) -> None:
+        async for _item in client.kv.list("page/", limit=1):
+            client.loop.block(int(pause_s * SECOND))
+
+    world = start_cluster()
+    with connect(world) as anna:
+        for number in range(10):
+            anna.run(anna.kv.put(f"page/{number}", "v"))
+        warm_up(world, anna)
+        before = count_witnessed(anna)
+        anna.run(read_all(anna))
+        assert count_witnessed(anna) - before >= 10
+
+
+def test_check_of_correctness_meets_witnesses_in_another_region() -> None:
+    world = start_cluster()
+    world.delay_us = (70 * MS, 70 * MS)
+    with connect(world) as anna:
+        anna.engine.distances_us = dict.fromkeys(followers(world), 70 * MS)
+        insist_on_witnesses(anna)
+        warm_up(world, anna)
+        assert count_witnessed(anna)
