@@ -164,11 +164,12 @@ bench-links: $(INSTALLED)-test  ## Run dkv and etcd on slow and distant links; n
 bench-api-server: $(INSTALLED)-test  ## Run a Kubernetes API server from KUBE_BIN=… on dkv and on etcd (BENCH="--pods …").
 	@$(BIN)/python -m benchmarks.api_server $(BENCH)
 
+# Without micromamba, only Django's rows are unavailable.
+bench-breadth bench-queues: $(if $(shell command -v micromamba),django-environment)
+
 bench-breadth: $(INSTALLED)-test  ## Time each feature through each interface, beside etcd (5 minutes): BENCH="--rows …".
 	@$(BIN)/python -m benchmarks.breadth $(if $(ROUNDS),--rounds $(ROUNDS)) $(BENCH)
 
-# Without micromamba, only Django's rows are unavailable.
-bench-queues: $(if $(shell command -v micromamba),django-environment)
 bench-queues: $(INSTALLED)-test $(INSTALLED)-queues  ## Compare the work queue with other Python queues; needs PostgreSQL and Redis (8 minutes): BENCH="--rows …".
 	@$(BIN)/python -m benchmarks.queues $(if $(ROUNDS),--rounds $(ROUNDS)) $(BENCH)
 

@@ -8,7 +8,7 @@ schedules, failing jobs and dead letters.
 The figures are medians of rounds in which the interfaces take turns. A command's times include its
 start. `growth` is the large input's CPU time over the small one's. The last two columns compare the
 large input's times with etcd's: a command with etcdctl if that has the feature, and all else with
-bare grpcio stubs.
+bare grpcio stubs. A running monitor and Django's process count as servers.
 """
 
 import argparse
@@ -22,6 +22,7 @@ from fnmatch import fnmatchcase
 from functools import partial
 from statistics import median
 
+from benchmarks.breadth import django_tasks
 from benchmarks.breadth.interfaces import PythonClients, Sample, measure, run_command
 from benchmarks.breadth.rows import SECTIONS, Row, Section
 from benchmarks.breadth.scene import DkvScene, EtcdScene, Scene
@@ -29,6 +30,7 @@ from benchmarks.harness import cleanup, machine
 from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.processes import StartupError
 from benchmarks.harness.results import format_number, format_table
+from benchmarks.queues.django_commands import find_django_python
 
 _MIN_SIZE = 20
 _Results = dict[str, Sample]  # By interface.
@@ -77,6 +79,8 @@ def _plan(
         add("dkvctl", dkv, run_command, dkv, row.dkvctl)
     elif row.dkvctl:
         add("dkvctl", dkv, row.dkvctl, dkv)
+    if row.django:
+        add("Django", dkv, django_tasks.run, dkv, row.django)
     for name, scene in ("port", dkv), ("etcd", etcd):
         if scene and row.grpc:
             add(f"{name}, grpcio", scene, row.grpc, scene.stubs, scene)
@@ -140,12 +144,19 @@ def _compare(args: argparse.Namespace) -> None:
     header = ["row", "interface", "small: wall", "CPU", "large: wall", "client CPU", "server CPU"]
     header += ["growth", "wall / etcd", "CPU / etcd"]
     for name, section in SECTIONS.items():
-        if rows := _select(name, args.rows):
-            results = [_measure_section(section, rows, size, args) for size in args.sizes]
-            lines = [header]
-            for row, small, large in zip(rows, *results, strict=True):
-                lines += _format_lines(f"{name}/{row.name}", small, large)
-            print(f"\n{format_table(lines, left_aligned=2)}", flush=True)
+        if not (rows := _select(name, args.rows)):
+            continue
+        if name == "django":
+            try:
+                find_django_python()
+            except machine.SetupError as error:
+                print(f"\nDjango is left out: {error}")
+                continue
+        results = [_measure_section(section, rows, size, args) for size in args.sizes]
+        lines = [header]
+        for row, small, large in zip(rows, *results, strict=True):
+            lines += _format_lines(f"{name}/{row.name}", small, large)
+        print(f"\n{format_table(lines, left_aligned=2)}", flush=True)
 
 
 def main() -> None:

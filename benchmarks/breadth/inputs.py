@@ -160,7 +160,7 @@ def save_snapshot(scene: Scene) -> None:
         run_command(scene, f"{program} snapshot save snapshot")
 
 
-def _put_jobs(scene: DkvScene, queue: WorkQueue, count: int, **options: float) -> None:
+def put_jobs(scene: DkvScene, queue: WorkQueue, count: int, **options: float) -> None:
     puts = (queue.put_operation(_create_value(scene), **options) for _ in range(count))
     while batch := list(islice(puts, _JOBS_PER_TXN)):
         scene.kv.txn(then=batch)
@@ -170,10 +170,10 @@ def fill_queue(scene: DkvScene) -> None:
     """Fill a queue with `size` waiting and delayed jobs, and with some of every other state."""
     queue = WorkQueue(scene.kv, "jobs")
     few = 1 + scene.size // 100
-    _put_jobs(scene, queue, 2 * few)
+    put_jobs(scene, queue, 2 * few)
     scene.marks["running"] = queue.put("", unique="running")
-    _put_jobs(scene, queue, scene.size // 2)
-    _put_jobs(scene, queue, scene.size // 2, delay=_DAY_S / 2)
+    put_jobs(scene, queue, scene.size // 2)
+    put_jobs(scene, queue, scene.size // 2, delay=_DAY_S / 2)
     scene.marks["waiting"] = queue.put("")
     for _ in range(few):
         dead = _claim(queue)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from benchmarks.breadth import inputs, monitor
+from benchmarks.breadth import django_tasks, inputs, monitor
 from benchmarks.breadth.interfaces import First, recipe
 from benchmarks.breadth.scene import Scene
 from benchmarks.systems.etcd import Stubs, put_all
@@ -23,6 +23,7 @@ class Row(NamedTuple):
         grpc: Calls it through etcd's API, on etcd and on dkv's port.
         etcdctl: Its command line for both of those, or with `etcdutl` only for etcd.
         before: Prepares each run, and is not timed.
+        django: Its statement for `django_tasks.run`.
     """
 
     name: str
@@ -31,6 +32,7 @@ class Row(NamedTuple):
     grpc: Callable[[Stubs, Scene], object] | None = None
     etcdctl: str | None = None
     before: Callable[[Any], None] | None = None
+    django: str | None = None
 
 
 class Section(NamedTuple):
@@ -189,6 +191,12 @@ _APPLICATION = (
     Row("monitor-scrape", dkvctl=monitor.scrape, before=monitor.keep_running),
 )  # fmt: skip
 
+_DJANGO = (
+    Row("enqueue", django="handle.enqueue('')"),
+    Row("result-waiting", django="assert not handle.get_result(waiting.id).is_finished"),
+    Row("result-finished", django="assert handle.get_result(finished.id).is_finished"),
+)
+
 SECTIONS = {
     "keys": Section(inputs.fill_keys, _KEYS),
     "leases": Section(inputs.fill_leases, _LEASES),
@@ -201,4 +209,5 @@ SECTIONS = {
     "bulk": Section(inputs.fill_bulk, _BULK),
     "queue": Section(inputs.fill_queue, _QUEUE),
     "application": Section(inputs.fill_application, _APPLICATION),
+    "django": Section(django_tasks.fill, _DJANGO),
 }

@@ -49,6 +49,12 @@ def _build_environment(**settings: object) -> dict[str, str]:
     }
 
 
+def build_dkv_settings(**options: object) -> dict[str, str]:
+    """Return the variables for a project that has dkv's backend with these options."""
+    tasks = {"default": {"BACKEND": "dkv.django.Backend", "OPTIONS": options}}
+    return _build_environment(INSTALLED_APPS=["dkv.django"], TASKS=tasks)
+
+
 class DkvWorker(QueueWork):
     """`manage.py dkv_worker`. `keep_results` is its option, or 0."""
 
@@ -61,9 +67,7 @@ class DkvWorker(QueueWork):
         return [[find_django_python(), "-m", "django", "dkv_worker", f"--processes={processes}"]]
 
     def build_environment(self) -> dict[str, str]:
-        tasks = {"default": {"BACKEND": "dkv.django.Backend", "OPTIONS": self._options}}
-        settings = _build_environment(INSTALLED_APPS=["dkv.django"], TASKS=tasks)
-        return super().build_environment() | settings
+        return super().build_environment() | build_dkv_settings(**self._options)
 
     def _create_job(self) -> str:
         return json.dumps({"task": _TASK, "args": [create_job()], "enqueued_at": time.time()})

@@ -35,7 +35,8 @@ def test_row_is_measured_through_each_interface(tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("section", SECTIONS)
+@pytest.mark.parametrize("section", [name for name in SECTIONS if name != "django"])
 def test_every_row_runs(tmp_path: Path, section: str) -> None:
+    """Django's rows need another interpreter."""
     names = {words[0] for words in measure(tmp_path, f"{section}/*")}
     assert names == {f"{section}/{row.name}" for row in SECTIONS[section].rows}
