@@ -161,7 +161,7 @@ def _compare(args: argparse.Namespace) -> None:
 
 def main() -> None:
     args = _parse_arguments()
-    logging.disable(logging.WARNING)  # Such as one for each dead letter.
+    logging.disable(logging.ERROR)  # Such as one for each dead letter.
     start_s = time.monotonic()
     try:
         _compare(args)

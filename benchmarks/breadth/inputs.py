@@ -116,11 +116,11 @@ def fill_long_history(scene: DkvScene) -> None:
 
 
 def change_settings(scene: Scene) -> None:
-    _write(scene, scene["settings"])
+    scene.marks["last"] = _write(scene, scene["settings"])
 
 
 def change_one_setting(scene: Scene) -> None:
-    scene.marks["last"] = _write(scene, [scene["setting"]])
+    _write(scene, [scene["setting"]])
 
 
 def write_secret(scene: Scene) -> None:

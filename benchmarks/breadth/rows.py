@@ -136,8 +136,8 @@ _RECENT_HISTORY = (
     Row("old-list", lambda kv, s: kv.list("config/", revision=s["deployed"]),
         grpc=lambda etcd, s: _range(etcd, b"config/", revision=s["deployed"])),
     *_HISTORY,
-    Row("revert-all", lambda kv, s: kv.revert_prefix("config/", s["deployed"]),
-        "dkvctl revert --prefix config/ {deployed}", before=inputs.change_settings),
+    Row("revert-all", lambda kv, s: kv.revert_prefix("config/", s["last"]),
+        "dkvctl revert --prefix config/ {last}", before=inputs.change_settings),
 )  # fmt: skip
 
 _LONG_HISTORY = (
@@ -206,7 +206,8 @@ SECTIONS = {
         _LONG_HISTORY,
         [f"--history-versions-max={inputs.RECENT_VERSIONS}"],
     ),
-    "bulk": Section(inputs.fill_bulk, _BULK),
+    # The imports would make dkv compact its history, which etcd does not do by default.
+    "bulk": Section(inputs.fill_bulk, _BULK, ["--history-versions-max=0"]),
     "queue": Section(inputs.fill_queue, _QUEUE),
     "application": Section(inputs.fill_application, _APPLICATION),
     "django": Section(django_tasks.fill, _DJANGO),

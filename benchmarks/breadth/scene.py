@@ -40,6 +40,8 @@ class Scene:
         self.rng = random.Random(seed)
         self.directory: Path = cleanup.create_scratch_directory(stack)
         self.environment = dict(os.environ)
+        # Otherwise each command would compile its source again.
+        self.environment.pop("PYTHONDONTWRITEBYTECODE", None)
         self.pids: list[int] = []
         self.marks: dict[str, Any] = {}
 
