@@ -29,6 +29,7 @@ _OPEN_OPS = (
     *("get", "list", "read_txn", "watch", "watch_cancel", "history", "lock_queue"),
     *("changes", "history_start"),
     *("leases", "space", "hash", "access", "members", "member_list", "status", "authenticate"),
+    "witness",
 )
 _WRITER_OPS = (
     *("put", "add", "delete", "delete_range", "copy", "take", "txn"),
