@@ -12,7 +12,7 @@ The rest of this module keeps witnesses from making reads slower:
 - A follower is used only while it answers faster than a plain read takes. A *trial*, which is a
   question that no read waits for, finds that out.
 - A follower that is late or of no use is dismissed. It gets its next trial after a number of reads
-  that grows with each dismissal, so that useless questions become rare.
+  that grows with each trial, so that useless questions become rare.
 - A plain read's duration is measured again whenever reads have waited for their witnesses for a
   few times as long, or one read has waited longer than for the leader. Until then, an outdated
   measurement cannot have cost much.
@@ -33,12 +33,17 @@ from dkv.client._engine.node_selector import NodeSelector
 _PLAIN_SAMPLES = 8
 # A follower becomes a witness if it answers within this share of that time.
 _ADMISSION_SHARE = 0.8
+# It is dismissed after this many slower answers, even if no read has waited for them. A single one
+# usually means that the client has paused.
+_MAX_SLOW_ANSWERS = 3
 # After the leader's reply, a witness has at least this share of that time left.
 _GRACE_SHARE = 0.25
 # How many times as long reads may wait for witnesses before one more is sent as a plain read.
 _WAITS_PER_SAMPLE = 4
-# The bounds for the number of reads between a dismissal and the next trial.
-_MIN_BACKOFF = 4
+# The number of reads until a follower's next trial. Each trial multiplies it, and each read that
+# the follower has confirmed halves it.
+_BACKOFF_FACTOR = 4
+_MIN_BACKOFF = 8
 _MAX_BACKOFF = 1_024
 # After `insist`, a plain read counts as taking twice as long as it does, and this much more.
 _INSISTENT_MARGIN_US = 100 * MS
@@ -55,6 +60,7 @@ class _Follower(Struct, eq=False):
         endpoint: The id of its endpoint.
         testimony: Its last answer while it is a witness. Otherwise empty.
         answer_us: How long that answer took.
+        slow_answers: How many answers in a row have taken longer than a plain read.
         next_trial: The number of the read beside which it gets a trial, unless it is a witness.
         backoff: How many reads its next dismissal lasts.
         trial_id: The message id of its last trial.
@@ -63,6 +69,7 @@ class _Follower(Struct, eq=False):
     endpoint: int
     testimony: bytes = b""
     answer_us: int = 0
+    slow_answers: int = 0
     next_trial: int = 0
     backoff: int = _MIN_BACKOFF
     trial_id: int = 0
@@ -181,7 +188,9 @@ class Witnesses:
                 and endpoint in self._nodes.usable()
             ):
                 self.questions.pop(follower.trial_id, None)
-                self._postpone_trial(follower)
+                follower.next_trial = self._read_number + follower.backoff
+                if not self._insists:
+                    follower.backoff = min(_BACKOFF_FACTOR * follower.backoff, _MAX_BACKOFF)
                 follower.trial_id = send(endpoint)
                 self.questions[follower.trial_id] = _Question(follower, now_us)
 
@@ -222,6 +231,8 @@ class Witnesses:
         is_timed = read is None or read.is_timed
         if is_timed:
             follower.answer_us = now_us - question.sent_us
+            is_slow = follower.answer_us >= self._plain_us
+            follower.slow_answers = follower.slow_answers + 1 if is_slow else 0
         if read is None:
             if follower.answer_us < _ADMISSION_SHARE * self._plain_us:
                 follower.testimony = testimony
@@ -229,7 +240,7 @@ class Witnesses:
         del read.awaited[reply.id]
         if testimony != question.expected:
             read.is_refuted = True
-        if read.is_refuted or follower.answer_us >= self._plain_us:
+        if read.is_refuted or follower.slow_answers >= _MAX_SLOW_ANSWERS:
             self._dismiss(follower)
         if is_timed and read.held_reply is not None and not read.awaited:
             waited_us = now_us - read.held_us
@@ -273,9 +284,4 @@ class Witnesses:
     def _dismiss(self, follower: _Follower) -> None:
         if follower.testimony:
             follower.testimony = b""
-            self._postpone_trial(follower)
-
-    def _postpone_trial(self, follower: _Follower) -> None:
-        follower.next_trial = self._read_number + follower.backoff
-        if not self._insists:
-            follower.backoff = min(2 * follower.backoff, _MAX_BACKOFF)
+            follower.next_trial = self._read_number + follower.backoff

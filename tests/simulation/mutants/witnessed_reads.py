@@ -7,7 +7,7 @@ from dkv_actors.gateway.questions import Questions
 from dkv_actors.gateway.reads import ClientReads
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_witnessed_reads as scenarios
-from tests.unit.dkv.client import test_witnesses as answers
+from tests.support.client import witness_answers as answers
 
 
 def _leader_edit(old: str, new: str) -> tuple[Edit, ...]:
