@@ -1,6 +1,6 @@
 apiVersion: v2
 name: dkv
-description: A replicated key-value store for configuration, locks, leader election and service discovery
+description: A replicated key-value store for configuration, locks, leader election, service discovery, schedules and work queues
 type: application
 version: 3.0.0-dev0
 appVersion: "3.0.0.dev0"
