@@ -328,6 +328,7 @@ def read_under_random_faults(seed: int) -> None:
         tasks = [writer.start(register.write(writer.kv))]
         for reader in readers:
             insist_on_witnesses(reader)
+            warm_up(world, reader)
             reader.engine.reply_loss = rng.choice((0, 0.005))
             reader.engine.distances_us = {name: rng.randrange(2 * MS) for name in world.names}
             tasks += [reader.start(register.read(reader.kv)) for _ in range(rng.choice((1, 2)))]
