@@ -83,7 +83,7 @@ from dkv.client._engine.health_check import ClientHealthCheck
 from dkv.client._engine.leader_probe import SILENCE_US, LeaderProbe
 from dkv.client._engine.node_selector import NodeSelector
 from dkv.client._engine.session import SessionSequence
-from dkv.client._engine.witnesses import QUESTION, WitnessedRead, Witnesses
+from dkv.client._engine.witnesses import QUESTION, Confirmation, Witnesses
 
 # After this long without a response or a sign of progress, the message is resent to another node.
 _ATTEMPT_TIMEOUT_US = 3 * PROGRESS_NOTICE_INTERVAL_US
@@ -133,7 +133,7 @@ class _Attempt(NamedTuple):
 
     group: CallGroup
     calls: list[Call]
-    witnessed: WitnessedRead | None
+    witnessed: Confirmation | None
     is_timed: bool
 
 
@@ -849,7 +849,7 @@ class RetryEngine:
             self._handle_results(endpoint, attempt, reply, rejections)
 
     def _handle_witnessed_reply(
-        self, endpoint: int, attempt: _Attempt, read: WitnessedRead, reply: Reply
+        self, endpoint: int, attempt: _Attempt, read: Confirmation, reply: Reply
     ) -> None:
         """Handle the leader's reply if it is confirmed. Otherwise wait briefly for witnesses."""
         group = attempt.group

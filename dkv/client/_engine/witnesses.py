@@ -75,8 +75,8 @@ class _Follower(Struct, eq=False):
     trial_id: int = 0
 
 
-class WitnessedRead(Struct, eq=False):
-    """A read that was sent with testimonies.
+class Confirmation(Struct, eq=False):
+    """The progress of confirming a read that was sent with testimonies.
 
     Attributes:
         message_id: The id of its message.
@@ -109,7 +109,7 @@ class _Question(Struct, frozen=True):
 
     follower: _Follower
     sent_us: int
-    read: WitnessedRead | None = None
+    read: Confirmation | None = None
     expected: bytes = b""
 
 
@@ -144,7 +144,7 @@ class Witnesses:
     # -- sending ---------------------------------------------------------------------------------
     def choose(
         self, message_id: int, leader_endpoint: int, *, is_timed: bool
-    ) -> WitnessedRead | None:
+    ) -> Confirmation | None:
         """Return how to witness a read, or None to send a plain one. Then call `ask`.
 
         If the reply may lie unread for a while, `is_timed` is false. The read's questions get the
@@ -163,11 +163,11 @@ class Witnesses:
             return None
         fastest = sorted(witnesses.values(), key=lambda each: each.answer_us)[: self._needed]
         testimonies = b"".join([each.testimony for each in fastest])
-        return WitnessedRead(
+        return Confirmation(
             message_id, fastest, testimonies, dict(enumerate(fastest, message_id + 1)), is_timed
         )
 
-    def ask(self, read: WitnessedRead, send: SendQuestion, now_us: int) -> None:
+    def ask(self, read: Confirmation, send: SendQuestion, now_us: int) -> None:
         """Send the questions of a read that has just been sent."""
         for witness in read.witnesses:
             question = _Question(witness, now_us, read, witness.testimony)
@@ -207,7 +207,7 @@ class Witnesses:
                     self._dismiss(follower)
 
     def hold(
-        self, read: WitnessedRead, endpoint: int, reply: Reply, sent_us: int, now_us: int
+        self, read: Confirmation, endpoint: int, reply: Reply, sent_us: int, now_us: int
     ) -> int:
         """Keep an unconfirmed reply, and return how long to wait before sending a plain read."""
         read.held_reply = endpoint, reply
@@ -216,7 +216,7 @@ class Witnesses:
             return 0
         return max(sent_us + self._plain_us - now_us, int(_GRACE_SHARE * self._plain_us))
 
-    def record_answer(self, endpoint: int, reply: Reply, now_us: int) -> WitnessedRead | None:
+    def record_answer(self, endpoint: int, reply: Reply, now_us: int) -> Confirmation | None:
         """Handle the reply to one of the `questions`, and return the read that it belongs to."""
         question = self.questions[reply.id]
         follower = question.follower
@@ -249,12 +249,12 @@ class Witnesses:
                 self._patience_us = -1
         return read
 
-    def dismiss_late(self, read: WitnessedRead) -> None:
+    def dismiss_late(self, read: Confirmation) -> None:
         """Stop using the witnesses that a read still waits for. Their answers still count."""
         for witness in read.awaited.values():
             self._dismiss(witness)
 
-    def accept(self, read: WitnessedRead, reply: Reply) -> bool:
+    def accept(self, read: Confirmation, reply: Reply) -> bool:
         """Return whether the leader's reply is confirmed, and learn from it if so."""
         if reply.is_confirmed is True:
             # The node has not used the witnesses, usually because it is busy.
@@ -268,7 +268,7 @@ class Witnesses:
             witness.backoff = max(witness.backoff // 2, _MIN_BACKOFF)
         return True
 
-    def forget_read(self, read: WitnessedRead) -> None:
+    def forget_read(self, read: Confirmation) -> None:
         """Ignore further answers for a read whose call has completed."""
         self.dismiss_late(read)
         for message_id in read.awaited:

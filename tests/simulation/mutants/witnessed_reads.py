@@ -1,7 +1,7 @@
 """Mutants of each check that keeps a witnessed read from being stale."""
 
 from dkv.client._engine.retries import RetryEngine
-from dkv.client._engine.witnesses import WitnessedRead, Witnesses
+from dkv.client._engine.witnesses import Confirmation, Witnesses
 from dkv_actors.core.raft import reads
 from dkv_actors.gateway.questions import Questions
 from dkv_actors.gateway.reads import ClientReads
@@ -25,13 +25,13 @@ WITNESSED_READS = (
         "witness_not_awaited",
         "A client takes the silence of a witness for its consent.",
         scenarios.read_with_frozen_witnesses,
-        (Edit(WitnessedRead, "is_confirmed", "not self.awaited and ", ""),),
+        (Edit(Confirmation, "is_confirmed", "not self.awaited and ", ""),),
     ),
     Mutant(
         "one_witness_suffices",
         "A client waits only for the first of two witnesses.",
         answers.answer_of_one_witness_of_two,
-        (Edit(WitnessedRead, "is_confirmed", "not self.awaited", "len(self.awaited) < 2"),),
+        (Edit(Confirmation, "is_confirmed", "not self.awaited", "len(self.awaited) < 2"),),
     ),
     Mutant(
         "error_not_held_back",

@@ -10,10 +10,12 @@ import pytest
 from dkv._limits import MS, SECOND
 from dkv_actors.core.limits import MAX_REQUESTS_PER_CONNECTION
 from tests.simulation.scenarios.helpers import set_max_feature_level
-from tests.simulation.scenarios.test_witnessed_reads import READS, THREE, by_get
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.witnessed_reads import (
     FIVE,
+    READS,
+    THREE,
+    by_get,
     count_questions,
     count_witnessed,
     followers,

@@ -13,17 +13,23 @@ import pytest
 
 from dkv._errors import Code, Unavailable, Uncertain
 from dkv._limits import MS, SECOND
-from dkv.client import Do
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import AppendEntries, Commit, Heartbeat
 from dkv_actors.core.messages.messages import Testimony as Answer
 from dkv_actors.core.raft.reads import _testify
-from tests.simulation.scenarios.test_reads import SLOW_STEP_DOWN, assert_not_stale, depose_leader
+from tests.simulation.scenarios.deposed_leader import (
+    SLOW_STEP_DOWN,
+    assert_not_stale,
+    depose_leader,
+)
 from tests.support.seeds import seed_ranges, seeds
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.witnessed_reads import (
     FIVE,
+    READS,
+    THREE,
     ask,
+    by_get,
     count_unconfirmed,
     count_witnessed,
     followers,
@@ -31,23 +37,6 @@ from tests.support.simulator.witnessed_reads import (
     warm_up,
 )
 from tests.support.simulator.world import World, accept_all
-
-THREE = FIVE[:3]
-
-
-async def by_get(kv: Any) -> bytes:
-    return (await kv.get("k")).value
-
-
-async def by_list(kv: Any) -> bytes:
-    return (await kv.page(start="k", end="l")).items[0].value
-
-
-async def by_txn(kv: Any) -> bytes:
-    return (await kv.txn(then=[Do.get("k")])).results[0].value
-
-
-READS = (by_get, by_list, by_txn)
 
 
 def start_cluster(seed: int, names: tuple[str, ...] = THREE) -> tuple[World, str]:

@@ -1,11 +1,30 @@
 """Helpers for tests of witnessed reads in the simulator."""
 
+from typing import Any
+
 from dkv._limits import MS
+from dkv.client import Do
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 
 FIVE = ("n1", "n2", "n3", "n4", "n5")
+THREE = FIVE[:3]
 WARM_UP_READS = 12  # Enough for a client to measure plain reads, and to try its followers.
+
+
+async def by_get(kv: Any) -> bytes:
+    return (await kv.get("k")).value
+
+
+async def by_list(kv: Any) -> bytes:
+    return (await kv.page(start="k", end="l")).items[0].value
+
+
+async def by_txn(kv: Any) -> bytes:
+    return (await kv.txn(then=[Do.get("k")])).results[0].value
+
+
+READS = (by_get, by_list, by_txn)
 
 
 def count_witnessed(client: ClientProcess) -> int:

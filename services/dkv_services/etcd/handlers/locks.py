@@ -60,7 +60,7 @@ class _Contender(NamedTuple):
     is_alone: bool = False
 
 
-class _Holder(NamedTuple):
+class _LockHolder(NamedTuple):
     """A key that held its lock at `revision`."""
 
     key: bytes
@@ -231,7 +231,7 @@ async def _watch_prefix(
 # -- The queue of contenders ---------------------------------------------------------------------
 async def _acquire(
     call: EtcdCall, prefix: bytes, lease: int, value: bytes | None = None
-) -> _Holder:
+) -> _LockHolder:
     """Put the caller's key, and wait until it is the oldest. Delete it if the call is aborted.
 
     Args:
@@ -292,7 +292,7 @@ async def _acquire(
         await asyncio.wait([cleanups.start(key, cleanup)])
         raise
     call.node.singleton(RecentHolders).append(create_revision)
-    return _Holder(key, lease, create_revision, revision)
+    return _LockHolder(key, lease, create_revision, revision)
 
 
 async def _enqueue(
