@@ -43,7 +43,7 @@ def test_a_node_reads_each_message_as_recorded(name: str) -> None:
 @pytest.mark.parametrize("name", REPLIES)
 def test_the_library_reads_each_reply_as_recorded(name: str) -> None:
     frame, decoded = load_vector(name)
-    assert list(read_replies(frame)) == [Reply(*reply[:6]) for reply in decoded[1:]]
+    assert list(read_replies(frame)) == [Reply(*reply[:7]) for reply in decoded[1:]]
 
 
 @pytest.mark.parametrize("name", VECTORS)
