@@ -402,6 +402,11 @@ class Interpreter:
             LIVENESS_TIMEOUT_US,
         )
         world.run(3 * SECOND)
+        # An entry that expires a session may be on its way just now.
+        world.run_until(
+            lambda: len({world.nodes[n].state.applied_index for n in healthy_members()}) == 1,
+            LIVENESS_TIMEOUT_US,
+        )
 
     def _members(self) -> list[str]:
         churn = self._churn or Churn(self._world, Random(0), set())
