@@ -168,7 +168,7 @@ def test_pydantic_settings(project: Project) -> None:
         assert project.local.ctl("put", "settings/web/limits", value).returncode == 0
 
     put('{"page_size": "many"}')
-    eventually(lambda: "ignores the invalid value" in server.output, "the value is rejected")
+    eventually(lambda: "held back by the invalid" in server.output, "the value is rejected")
     newcomer = start_gunicorn(project, "api:app", *free_ports(1))
     eventually(newcomer.is_gone, "a new replica gives up")
     assert "DecodeFailed" in newcomer.output
