@@ -172,6 +172,7 @@ class Workload:
             kv._engine.insist_on_witnesses()
             recorder = AsyncRecorder(kv, number)
             self._recorders.append(recorder)
+            await recorder.get(rng.choice(self._keys))  # However short the run.
             while time.monotonic() < deadline:
                 await recorder.get(rng.choice(self._keys))
                 await asyncio.sleep(rng.uniform(0, _MAX_PAUSE_S))
