@@ -304,8 +304,7 @@ format: $(INSTALLED)-dev  ## Format the code.
 # The source code comes first, because the later steps import it.
 regenerate: $(INSTALLED)-dev  ## Update all generated code, tables, manifests and golden files (a minute).
 	$(BIN)/python -m tools.page_options
-	$(BIN)/python -m tools.sync_methods
-	@$(BIN)/ruff format --quiet dkv/client/_blocking/methods.py
+	files=$$($(BIN)/python -m tools.sync_methods) && $(BIN)/ruff format --quiet $$files
 	@$(BIN)/python tools/generate_proto.py --check || $(MAKE) regenerate-proto
 	$(BIN)/python -m tools.docs_tables
 	cp compose/alerts.yml kubernetes/dkv/alerts.yml

@@ -21,7 +21,7 @@ record, and its claim fails if they have changed since.
     slots        taking turns with the other tasks of a process, for the Celery scheduler
     status       a task's state, as operators see it
     check        what is wrong with that state
-    control      checking, pausing and triggering a task
+    control      checking, pausing and triggering a task; blocking_control is generated from it
     blocking     the classes for `Client`
     entry_list   which tasks an application has, for the Celery scheduler
 """

@@ -2,17 +2,14 @@
 
 import threading
 from collections.abc import Callable
-from functools import partial
 
-from dkv._pause import Pause
 from dkv.client import Client
 from dkv.lowlevel import BackgroundRunner
 from dkv.recipes._base import Key
 from dkv.recipes._blocking import get_background
 from dkv.recipes._function_recipe import BaseLeadership, FunctionRecipe
-from dkv.recipes._scheduled_task.check import DEFAULT_MAX_OVERDUE_S, ScheduleHealth
-from dkv.recipes._scheduled_task.control import AsyncScheduleControl, TriggeredRun
-from dkv.recipes._scheduled_task.status import ScheduleStatus
+from dkv.recipes._scheduled_task.blocking_control import BaseScheduleControl
+from dkv.recipes._scheduled_task.control import AsyncScheduleControl
 from dkv.recipes._scheduled_task.task import AsyncScheduledRun, AsyncScheduledTask
 
 
@@ -152,7 +149,7 @@ class ScheduledTask(FunctionRecipe[AsyncScheduledTask]):
         await self._run_function(run, run.stopping)
 
 
-class ScheduleControl:
+class ScheduleControl(BaseScheduleControl):
     """Checks, pauses and triggers a scheduled task, a command of `dkvctl cron` or a beat entry.
 
     It works in any process, and does not need the task's code::
@@ -193,84 +190,3 @@ class ScheduleControl:
     def __init__(self, kv: Client, name: Key) -> None:
         self._background = get_background(kv, self)
         self._inner = AsyncScheduleControl(self._background.kv, name)
-
-    def status(self) -> ScheduleStatus:
-        """Read the status: the latest run, the next due time and any pause.
-
-        Returns:
-            The status. If there is no such task, its `outcome` is "missing".
-        """
-        return self._background.run(self._inner.status)
-
-    def check(
-        self, *, max_overdue: float = DEFAULT_MAX_OVERDUE_S, max_duration: float | None = None
-    ) -> ScheduleHealth:
-        """Check the schedule, for monitoring.
-
-        It fails if its record is missing or damaged, if its latest run was skipped, if no attempt
-        has succeeded since one failed or was interrupted, or if it exceeds a limit. During a pause,
-        it fails only for `max_duration`, or once a pause without an end is a day old.
-
-        Args:
-            max_overdue: Seconds for which a run may be due without starting.
-            max_duration: Seconds for which a run may be in progress. Default: no limit.
-
-        Returns:
-            The status and its problems. The result is true if there are none.
-
-        Raises:
-            Invalid: A limit is negative.
-        """
-        check = partial(self._inner.check, max_overdue=max_overdue, max_duration=max_duration)
-        return self._background.run(check)
-
-    def pause(self, duration: float | None = None) -> Pause:
-        """Let no scheduled run or retry start. A run in progress continues.
-
-        Runs that are due during the pause are not made up. If the task is already paused, this
-        replaces the end and the author of that pause.
-
-        Args:
-            duration: Seconds until the pause ends by itself. Default: it lasts until `resume`.
-
-        Returns:
-            The pause.
-
-        Raises:
-            ScheduleNotFound: There is no such task.
-            Invalid: `duration` is not positive, or the task's key holds something else.
-        """
-        return self._background.run(self._inner.pause, duration)
-
-    def resume(self) -> bool:
-        """End the pause. The task continues with its next due time.
-
-        Returns:
-            Whether the task was paused.
-
-        Raises:
-            ScheduleNotFound: There is no such task.
-            Invalid: The task's key holds something else.
-        """
-        return self._background.run(self._inner.resume)
-
-    def run(self, *, timeout: float | None = None) -> TriggeredRun:
-        """Ask for an extra run, also during a pause, and wait until a replica has taken it up.
-
-        The run gets one attempt, and moves no due time. If the call is cancelled or interrupted,
-        the request is withdrawn, unless it has been taken up.
-
-        Args:
-            timeout: Seconds to wait. By default, the call waits for a run that is in progress,
-                however long that takes, and then for 30 seconds.
-
-        Returns:
-            The run, which may not have finished. The task's record gets its outcome.
-
-        Raises:
-            RunNotStarted: No replica has taken the request up in time.
-            ScheduleNotFound: There is no such task.
-            Invalid: `timeout` is negative, or the task's key holds something else.
-            Uncertain: The run may have started, or may yet start.
-        """
-        return self._background.run(partial(self._inner.run, timeout=timeout))

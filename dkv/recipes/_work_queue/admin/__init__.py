@@ -1,6 +1,6 @@
 """The operator's side of a queue: looking at its jobs, and changing them.
 
-methods   the methods of `AsyncWorkQueue`; blocking has those of `WorkQueue`
+methods   the methods of `AsyncWorkQueue`; blocking, for `WorkQueue`, is generated from it
 view      reading a queue as of one revision
 status    counting its jobs
 listing   listing them

@@ -1,30 +1,29 @@
-"""`QueueAdmin`: the methods of `WorkQueue` for operators."""
+"""Methods of `WorkQueue`. Do not edit: `make regenerate` generates them from `methods.py`."""
 
-import builtins
-from functools import partial
+# ruff: noqa: I001
 
 from dkv import lowlevel
 from dkv._limits import INT_MAX
 from dkv._pause import Pause
 from dkv.client import Client
-from dkv.lowlevel import BackgroundRunner
 from dkv.recipes._base import Key
 from dkv.recipes._work_queue.admin.bulk import JobReport
-from dkv.recipes._work_queue.admin.check import (
-    DEFAULT_MAX_AGE_S,
-    DEFAULT_MAX_DURATION_S,
-    QueueHealth,
-)
+from dkv.recipes._work_queue.admin.check import DEFAULT_MAX_AGE_S
+from dkv.recipes._work_queue.admin.check import DEFAULT_MAX_DURATION_S
+from dkv.recipes._work_queue.admin.check import QueueHealth
 from dkv.recipes._work_queue.admin.job_info import JobInfo
 from dkv.recipes._work_queue.admin.listing import JobSelection
-from dkv.recipes._work_queue.admin.methods import DEFAULT_LIMIT, AsyncQueueAdmin
+from dkv.recipes._work_queue.admin.methods import AsyncQueueAdmin
+from dkv.recipes._work_queue.admin.methods import DEFAULT_LIMIT
 from dkv.recipes._work_queue.admin.status import QueueStatus
+from functools import partial
+import builtins
 
 
 class QueueAdmin:
     """The base class of `WorkQueue`."""
 
-    _background: BackgroundRunner
+    _background: lowlevel.BackgroundRunner
     _inner: AsyncQueueAdmin
 
     @staticmethod
@@ -40,7 +39,7 @@ class QueueAdmin:
             counts as part of its queue.
         """
         background = lowlevel.background_runner(kv)
-        return background.run(AsyncQueueAdmin.find, background.kv, prefix)
+        return background.run(partial(AsyncQueueAdmin.find, background.kv, prefix))
 
     def status(self) -> QueueStatus:
         """Count the jobs in each state. The time that this takes does not grow with the backlog.
@@ -48,7 +47,7 @@ class QueueAdmin:
         Returns:
             The status. A name without keys gives that of an empty queue.
         """
-        return self._background.run(self._inner.status)
+        return self._background.run(partial(self._inner.status))
 
     def list(
         self, state: JobSelection | None = None, *, limit: int = DEFAULT_LIMIT, values: bool = False
@@ -148,8 +147,16 @@ class QueueAdmin:
             Invalid: `all` is given with `job_ids`, or an argument lacks the one that it needs.
             Uncertain: Only some may have been removed. It is safe to repeat the call.
         """
-        cancel = partial(self._inner.cancel_many, *job_ids, dead=dead, running=running, all=all)
-        return self._background.run(partial(cancel, until_revision=until_revision))
+        return self._background.run(
+            partial(
+                self._inner.cancel_many,
+                *job_ids,
+                dead=dead,
+                running=running,
+                all=all,
+                until_revision=until_revision,
+            )
+        )
 
     def pause(self, duration: float | None = None, *, allow_missing: bool = False) -> Pause:
         """Let no worker take a job. Running jobs continue, and `put` still works.
@@ -177,7 +184,7 @@ class QueueAdmin:
         Returns:
             Whether the queue was paused.
         """
-        return self._background.run(self._inner.resume)
+        return self._background.run(partial(self._inner.resume))
 
     def check(
         self,

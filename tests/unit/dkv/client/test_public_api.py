@@ -84,12 +84,11 @@ def public_members() -> Iterator[tuple[str, Any]]:
 
 
 def test_generated_sync_methods_are_up_to_date() -> None:
-    # tools/sync_methods.py generates the methods of `Client` from those of `AsyncClient`.
-    actual = sync_methods.TARGET.read_text("utf-8")
-    expected = sync_methods.generate()
-    assert ast.unparse(ast.parse(actual)) == ast.unparse(ast.parse(expected)), (
-        "run `make regenerate`"
-    )
+    for path, expected in sync_methods.generate().items():
+        actual = (sync_methods.ROOT / path).read_text("utf-8")
+        assert ast.unparse(ast.parse(actual)) == ast.unparse(ast.parse(expected)), (
+            f"{path} is out of date; run `make regenerate`"
+        )
 
 
 def test_both_clients_have_the_same_methods_and_parameters() -> None:
