@@ -40,8 +40,10 @@ class Task(tasks.Task):  # type: ignore[misc]
     """A task with the options that dkv adds to `@task`.
 
     Attributes:
-        time_limit: The seconds after which an attempt is killed.
-        max_attempts: The number of failures after which the task becomes a dead letter.
+        time_limit: The seconds after which an attempt is killed, or None for no limit. It replaces
+            the worker's `--time-limit`.
+        max_attempts: The number of failures after which the task becomes a dead letter, or None
+            for no limit. It replaces the worker's `--max-attempts`.
     """
 
     time_limit: float | Default | None = Default.OF_WORKER

@@ -68,6 +68,9 @@ class Permit:
         Use it to fence writes to dkv itself, as in `kv.txn([permit.held], [...])`. It expands to
         at most three compares, which count toward the limit of 128 per transaction.
 
+        If others write to a lock's key twice and keep its lease, it can be false for the real
+        holder. `check` tells whether the lock is really lost.
+
         Raises:
             LeaseLost: The permit belongs to the parent process.
         """
@@ -158,6 +161,9 @@ class BaseLock(NotAPermit):
     Each acquisition returns its own `Permit`, so threads may share the object. Waiters are served
     in order of arrival. It is not reentrant: a holder that acquires it again may wait for itself.
 
+    A waiter that gives up or is cancelled leaves the line. One that loses its lease moves to the
+    back, and so does a lock's waiter whose key is deleted or detached from its lease.
+
     `with lock:` is short for `with lock.hold():`, for an object that is not shared. It raises
     `Invalid` while another `with lock:` is using the same object.
     """
@@ -194,6 +200,8 @@ class BaseLock(NotAPermit):
     @guard
     def hold(self, timeout: float | None = None) -> Iterator[Permit]:
         """Hold a permit for one `with` block. Any number of threads may do so at once.
+
+        The result also works as a decorator, but before Python 3.15 not on a generator function.
 
         Args:
             timeout: Seconds to wait, where 0 tries once. Default: the object's `timeout`.

@@ -103,7 +103,10 @@ class WorkQueue(QueueAdmin):
 
     @property
     def dead_letters(self) -> "WorkQueue":
-        """The queue of jobs that have failed `max_attempts` times. It retries its jobs forever."""
+        """The queue of jobs that have failed `max_attempts` times.
+
+        It is an ordinary queue, which a worker can process. It retries its jobs forever.
+        """
         return self._inner._open_dead_letters(partial(WorkQueue, self._kv))
 
     @overload

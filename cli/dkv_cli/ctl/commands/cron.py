@@ -90,6 +90,9 @@ def cron(
     terminated if that is lost, as under `dkvctl lock`. An attempt has failed if COMMAND is
     terminated, or exits with a code other than 0.
 
+    COMMAND inherits the directory and the environment with which dkvctl started. To let each run
+    follow a symlink that deployments switch, use `sh -c 'cd /srv/app/current && exec ./task'`.
+
     On SIGTERM or SIGINT, dkvctl lets COMMAND finish, records the outcome, and exits with code 0.
     A second signal terminates COMMAND. Ctrl-C in a terminal reaches COMMAND directly, and so does
     the SIGTERM of systemd, unless the unit has KillMode=mixed.

@@ -341,8 +341,7 @@ def pause_queue(
     """Let no worker take a job from the queue NAME.
 
     Running jobs continue, and jobs can still be added. Pausing a paused queue replaces the end of
-    its pause. `dkvctl queue check` fails during a pause without an end. Workers before dkv 2.0.0
-    ignore pauses.
+    its pause. `dkvctl queue check` fails during a pause without an end.
 
     \b
     Example:

@@ -118,7 +118,7 @@ def pause_schedule(global_options: GlobalOptions, name: bytes, duration: float |
 
     A run in progress continues. Runs that are due during the pause are not made up. Pausing a
     paused schedule replaces the end of its pause. `dkvctl schedule check` fails once a pause
-    without an end is a day old. Replicas before dkv 2.0.0 ignore pauses.
+    without an end is a day old.
 
     \b
     Example:

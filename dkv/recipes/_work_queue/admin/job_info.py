@@ -29,8 +29,9 @@ class JobInfo(Struct, frozen=True):
         host: The host name and process id of the worker that runs it, or else of the one on which
             it has last failed. It is empty if that is not known.
         error: Why its last attempt has failed: the type of the exception, "interrupted" if its
-            worker has died, "retry called" or "fail called". It is empty if none has failed, or if
-            the reason is not recorded.
+            worker has died, "retry called" or "fail called". Under `dkvctl queue work`, it can
+            also be "time limit exceeded", "killed by SIGNAL" or "exited with code N". It is empty
+            if none has failed, or if the reason is not recorded.
         location: The file, line and function that raised that exception, or that called the
             library which did. It may be empty.
         is_unmarked: Whether this dead letter may be another queue's, because it is in a custom

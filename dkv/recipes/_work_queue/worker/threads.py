@@ -183,6 +183,8 @@ class Worker(BackgroundRecipe[AsyncWorker]):
         client is closed before that, its claim expires, and the job counts as interrupted.
 
         A call from a handler neither waits nor ends anything.
+
+        Workers in one `with` statement close in turn, so one keeps claiming while another waits.
         """
         super().close()
 
