@@ -58,6 +58,9 @@ class ScheduledTask(FunctionRecipe[AsyncScheduledTask]):
     down when the function ends, the replica records the outcome later, unless another attempt has
     been claimed. `close` tries that for one client timeout.
 
+    A replica that dies between runs delays nothing. A replica logs a warning if another keeps
+    running the task on a different schedule.
+
     **Clocks.** The task follows a step of the wall clock, or a wake from suspend, within a second.
     The recorded due time never decreases. A replica whose clock is ahead starts runs early, by up
     to 60 seconds. If it is further ahead of dkv's leader, it logs both clocks and waits. A leader
@@ -176,7 +179,8 @@ class ScheduleControl(BaseScheduleControl):
     caller is killed or cut off, its request can be claimed for 10 more seconds.
 
     **The check** goes by the caller's clock. After a deployment that changes the schedule, it can
-    use the old one until an updated replica starts a run or restarts.
+    use the old one until an updated replica starts a run or restarts. A failure that is followed by
+    a success between two checks goes unseen.
 
     Args:
         kv: The client, which needs to read the key `name` and the prefix `name/`. To pause or
