@@ -3,7 +3,6 @@
 import re
 from collections.abc import Iterable
 
-from dkv._advice import quote_argument
 from dkv._ids import personal_role
 from dkv._limits import MAX_TXN_PARTS, MAX_VALUE_BYTES, RequestLimits
 from dkv._packing import unpack
@@ -15,6 +14,7 @@ from dkv._protocol.scopes import KeyAccess, needed_access
 from dkv._protocol.txn import decode_txn
 from dkv._protocol.validation import Validator
 from dkv._release import CURRENT_RELEASE
+from dkv._text.advice import quote_argument
 
 # The advice for a user who may not write any key, and whose request names none.
 ADVICE_WITHOUT_KEYS = "An admin can allow it with `dkvctl access grant {name} --write PREFIX`"

@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from enum import IntEnum
 from typing import Any, Literal, NamedTuple
 
-from dkv._redaction import redact
+from dkv._text.redaction import redact
 
 # Whether a failed request took effect.
 Applied = Literal["no", "yes", "unknown"]

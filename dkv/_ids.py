@@ -12,7 +12,7 @@ from typing import NamedTuple
 from dkv._errors import Misconfigured
 from dkv._limits import INT_MAX, MAX_MEMBERS, MAX_NAME_BYTES
 from dkv._packing import pack
-from dkv._redaction import REDACTED, contains_secret_key
+from dkv._text.redaction import REDACTED, contains_secret_key
 
 UNKNOWN = 0  # An unknown disk id or boot id.
 BACKUP_DIGEST_BYTES = 32

@@ -3,8 +3,8 @@
 from typing import Self
 
 from dkv._errors import Code, Invalid
-from dkv._host.text import quote_key
 from dkv._protocol.ranges import end_of_prefix
+from dkv._text.escaping import quote_key
 
 
 class RawPrefix(bytes):

@@ -12,7 +12,7 @@ import click
 
 from bindings.conformance.rules import RULES
 from bindings.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, check_client
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 
 _COLORS = {BROKEN: "red", PASSED: "green"}
 

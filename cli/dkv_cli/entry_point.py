@@ -20,9 +20,9 @@ from click.core import ParameterSource
 from dkv._errors import DkvError
 from dkv._host.platforms import normalise_standard_streams, require_posix
 from dkv._host.signals import existing_signals
-from dkv._host.text import printable, printable_lines
-from dkv._host.variable_names import check_spelling
-from dkv._redaction import redact
+from dkv._input.variable_names import check_spelling
+from dkv._text.escaping import printable, printable_lines
+from dkv._text.redaction import redact
 from dkv_cli.exit_codes import CommandError, Exit
 
 ENV_FILE = "env_file"  # The key of `click.Context.meta` for the file of `dkv --env-file`.

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from dkv._host.text import printable
+from dkv._text.escaping import printable
 from dkv_cli.output import print_note
 from dkv_services.formatting.text import format_timestamp_ms
 from dkv_services.tool_errors import ToolError

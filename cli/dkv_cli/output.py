@@ -14,8 +14,8 @@ from typing import Any
 import click
 
 from dkv._host.output_files import is_stdout
-from dkv._host.text import escape
-from dkv._redaction import redact
+from dkv._text.escaping import escape
+from dkv._text.redaction import redact
 from dkv_services.formatting.json_values import JsonObject, dump_json
 
 FORMATS = ("table", "json", "jsonl", "raw")

@@ -11,10 +11,10 @@ from typing import Any
 
 import click
 
-from dkv._host.text import describe_control_character
+from dkv._input.units import parse_duration, parse_size
 from dkv._limits import INT_MAX, MAX_LEASE_ID, MIN_LEASE_TTL_MS
-from dkv._redaction import SECRET_KEY_ERROR, contains_secret_key, redact
-from dkv._units import parse_duration, parse_size
+from dkv._text.escaping import describe_control_character
+from dkv._text.redaction import SECRET_KEY_ERROR, contains_secret_key, redact
 
 
 # -- text ----------------------------------------------------------------------------------------

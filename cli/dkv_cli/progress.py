@@ -7,7 +7,7 @@ import sys
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from dkv._host.text import printable
+from dkv._text.escaping import printable
 from dkv_cli.output import print_note
 
 if TYPE_CHECKING:

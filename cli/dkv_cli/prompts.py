@@ -6,9 +6,9 @@ from pathlib import Path
 import click
 
 from dkv._host.terminal import has_terminal
-from dkv._host.text import printable
-from dkv._host.text_input import read_lines
-from dkv._redaction import redact
+from dkv._input.text_files import read_lines
+from dkv._text.escaping import printable
+from dkv._text.redaction import redact
 from dkv_cli.exit_codes import CommandError, Exit
 
 _MAX_SECRET_BYTES = 64 * 1024

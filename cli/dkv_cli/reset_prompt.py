@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dkv._host.text import printable
+from dkv._text.escaping import printable
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import FILE
 from dkv_cli.prompts import confirm

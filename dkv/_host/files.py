@@ -15,7 +15,7 @@ from typing import IO, NamedTuple
 
 from dkv._errors import Misconfigured
 from dkv._host.disk import sync_file
-from dkv._redaction import SECRET_KEY_ERROR, contains_secret_key
+from dkv._text.redaction import SECRET_KEY_ERROR, contains_secret_key
 
 # Windows has access control lists instead, and reports the same mode for all users.
 HAS_FILE_MODES = sys.platform != "win32"

@@ -8,7 +8,7 @@
 
 Standard output (`-`), pipes and devices are written directly. A link or another user's pipe counts
 as an existing file. What another user has planted in a directory such as /tmp is refused even if
-files may be replaced; see `shared_directories`. A secret file is kept out of git; see `git`.
+files may be replaced; see `shared_directories`. A secret file is kept out of git (`dkv._git`).
 
 On Windows, an open file cannot be deleted, which takes the place of the lock. A file is private
 there if `mode` says so, whatever the permissions of the file that it replaces.
@@ -24,10 +24,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
+from dkv._git.exclusion import exclude_secret, exclude_temporary_file
 from dkv._host.disk import UNSUPPORTED_ERRNOS, sync_file
 from dkv._host.file_lock import lock_file
 from dkv._host.files import FileError, exists, inherited_descriptor, is_same_file, sync_directory
-from dkv._host.git import exclude_redirected_output, exclude_secret, exclude_temporary_file
 from dkv._host.shared_directories import DirectoryEntry, PlantedError, find_entry, own_users
 
 if sys.platform == "win32":
@@ -226,6 +226,19 @@ def _is_special_file(path: Path) -> bool:
         return not stat.S_ISREG(os.stat(path).st_mode)
     except FileNotFoundError:
         return False
+
+
+def exclude_redirected_output(fd: int) -> None:
+    """Like `exclude_secret`, for the file to which a shell has redirected a descriptor, if any."""
+    with suppress(OSError):
+        if sys.platform == "darwin":
+            import fcntl
+
+            path = os.fsdecode(fcntl.fcntl(fd, fcntl.F_GETPATH, bytes(1024)).rstrip(b"\0"))
+        else:  # Windows has no such link, and PowerShell redirects through a pipe.
+            path = os.readlink(f"/proc/self/fd/{fd}")
+        if os.path.isfile(path):
+            exclude_secret(path)
 
 
 if sys.platform == "win32":

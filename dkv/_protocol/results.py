@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from msgspec import Struct, convert, defstruct, structs
 
-from dkv._missing_attribute import MissingAttribute
 from dkv._protocol.long_history import Floor
+from dkv._text.missing_attribute import MissingAttribute
 
 
 class ArrayResult(Struct, array_like=True, gc=False, frozen=True):

@@ -6,7 +6,6 @@ from io import BytesIO
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv._advice import quote_argument
 from dkv._host.files import (
     HAS_FILE_MODES,
     FileError,
@@ -15,8 +14,9 @@ from dkv._host.files import (
     input_name,
     open_input,
 )
-from dkv._host.text_input import read_text
+from dkv._input.text_files import read_text
 from dkv._security.errors import CertificateError, CorruptFileError
+from dkv._text.advice import quote_argument
 
 MAX_FILE_BYTES = 4_096
 _MAX_COPY_BYTES = 1024 * 1024  # More than any key, bundle or trust file may have.

@@ -5,7 +5,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv._advice import quote_argument
 from dkv._errors import Code
 from dkv._security.certificate import (
     CLIENT_ROLES,
@@ -21,6 +20,7 @@ from dkv._security.errors import (
 from dkv._security.files import read_file
 from dkv._security.secrets import CurvePair, derive_curve_pair, read_secret
 from dkv._security.trust_file import Trust, load_trust
+from dkv._text.advice import quote_argument
 
 CURVE_KEY_KIND = "curve"  # Marks a key file as holding a CurveZMQ key.
 AUTHORITY_KEY_FILE = "authority.key"  # The CA's secret key.

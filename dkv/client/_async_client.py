@@ -14,7 +14,7 @@ from typing import Any, Self, TypeVar
 
 from dkv._compat.forks import notice_fork
 from dkv._errors import RequestError
-from dkv._host.text import quote_key
+from dkv._text.escaping import quote_key
 from dkv.client._async_methods import AsyncMethods
 from dkv.client._config.credentials import FilePath
 from dkv.client._connection_state import ConnectionListener, ConnectionState

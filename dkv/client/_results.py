@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
 from msgspec import Struct
 
-from dkv._missing_attribute import MissingAttribute
 from dkv._protocol.results import Item
+from dkv._text.missing_attribute import MissingAttribute
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from dkv._compat.process_identity import ProcessIdentity, current_process
 from dkv._errors import Misconfigured
 from dkv._host.clock import WallClock, memory_cluster_clocks
-from dkv._host.variable_names import CLIENT_SETTINGS, TARGET_SETTINGS, check_spelling
+from dkv._input.variable_names import CLIENT_SETTINGS, TARGET_SETTINGS, check_spelling
 from dkv.client import Client
 from dkv.client._config.target import VARIABLES
 from dkv.django._options import ClusterOptions

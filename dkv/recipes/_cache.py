@@ -48,7 +48,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, overload
 
 from dkv import lowlevel
 from dkv._compat.process_identity import ProcessIdentity, current_process
-from dkv._missing_attribute import MissingAttribute
+from dkv._text.missing_attribute import MissingAttribute
 from dkv.client import (
     AsyncClient,
     AsyncWatch,

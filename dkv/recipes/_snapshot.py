@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 from dkv._compat.failures import find_exit
 from dkv._errors import DkvError
-from dkv._missing_attribute import MissingAttribute
 from dkv._running_work import NameFilter, classify_version
+from dkv._text.missing_attribute import MissingAttribute
 from dkv.client import Event
 from dkv.recipes._base import to_text
 

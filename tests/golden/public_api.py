@@ -20,10 +20,10 @@ import dkv.client
 import dkv.recipes
 import dkv.testing
 from dkv._errors import RULES, Code, DkvError, ExitCode
-from dkv._missing_attribute import MissingAttribute
 from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.schema import BuiltInRole, OperationKind
 from dkv._protocol.status import NodeStatus
+from dkv._text.missing_attribute import MissingAttribute
 from dkv_actors.core.messages.messages import Reason
 from dkv_actors.runtime.etcd_port.metrics import ETCD_METRICS
 from dkv_actors.runtime.logger import configure_logging, log_event

@@ -7,7 +7,6 @@ gateway reconstructs the explanation from that code and the operation.
 from typing import get_args
 
 from dkv._errors import Code
-from dkv._host.text import quote_key
 from dkv._limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
@@ -15,6 +14,7 @@ from dkv._protocol.long_history import MAX_BOUND_BYTES, MAX_CUTS
 from dkv._protocol.schema import Operation, RawOp
 from dkv._protocol.txn import TxnBody, decode_txn
 from dkv._protocol.validation import Validator
+from dkv._text.escaping import quote_key
 from dkv_actors.core.kv.access import Access, AccessChange, Conflict
 from dkv_actors.core.kv.leases import is_short
 from dkv_actors.core.kv.response import OperationFailure

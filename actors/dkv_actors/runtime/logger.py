@@ -16,8 +16,8 @@ import sys
 from datetime import UTC, datetime
 
 from dkv._host.clock import monotonic_us
-from dkv._host.text import printable
-from dkv._redaction import redact
+from dkv._text.escaping import printable
+from dkv._text.redaction import redact
 from dkv_actors.core.messages.messages import Reason
 from dkv_actors.runtime.log_rate_limit import RateLimitFilter
 

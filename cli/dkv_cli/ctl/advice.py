@@ -58,7 +58,7 @@ def add_cluster(context: click.Context, message: str, *, is_denied: bool = False
 
 def name_cluster(options: GlobalOptions, command: str, *, with_credentials: bool = True) -> str:
     """Add the options with which a command reaches the cluster that `options` have connected to."""
-    from dkv._advice import quote_argument
+    from dkv._text.advice import quote_argument
 
     target = options.used_target
     assert target is not None
@@ -78,7 +78,7 @@ def name_cluster(options: GlobalOptions, command: str, *, with_credentials: bool
 
 def _spell_credentials(options: GlobalOptions, target: "Context") -> list[str]:
     """Return options with the absolute paths of the credentials, and never their text."""
-    from dkv._advice import quote_argument
+    from dkv._text.advice import quote_argument
 
     if not isinstance(target.bundle, str):
         # Whoever runs the command has the same variable, or else credentials of their own.

@@ -5,7 +5,7 @@ import re
 import click
 
 from dkv._host.platforms import require_posix
-from dkv._host.text import printable
+from dkv._text.escaping import printable
 from dkv_cli.ctl.options import CtlCommand
 from dkv_services.formatting.text import join_sentences
 from dkv_services.supervisor.programs import check_program

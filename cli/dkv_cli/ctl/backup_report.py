@@ -2,7 +2,7 @@
 
 import click
 
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv_actors.core.kv.version import Version
 from dkv_cli.output import print_rows
 from dkv_services.backup.catalog import RestorableRange, Timeline

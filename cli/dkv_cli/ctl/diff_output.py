@@ -5,8 +5,8 @@ from collections.abc import Iterable
 
 import click
 
-from dkv._host.text import escape
-from dkv._time_span import format_time_span
+from dkv._text.escaping import escape
+from dkv._text.time_span import format_time_span
 from dkv.client import Difference, Item
 from dkv_cli.ctl.plan_output import compare_values
 from dkv_cli.output import print_rows

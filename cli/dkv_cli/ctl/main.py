@@ -11,7 +11,7 @@ import click
 
 from dkv import __version__
 from dkv._errors import DkvError
-from dkv._host.variable_names import DKVCTL_SETTINGS
+from dkv._input.variable_names import DKVCTL_SETTINGS
 from dkv_cli.ctl.advice import add_cluster
 from dkv_cli.ctl.options import CtlCommand, CtlGroup, add_global_options
 from dkv_cli.ctl.suggestions import add_suggestion

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from dkv._host.variables import read_variable
+from dkv._input.variables import read_variable
 from dkv_cli.entry_point import CheckedCommand, CommandGroup
 from dkv_cli.output import FORMATS
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, Duration

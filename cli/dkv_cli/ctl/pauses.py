@@ -4,9 +4,9 @@ from datetime import datetime
 
 import click
 
-from dkv._host.text import escape
 from dkv._pause import Pause
-from dkv._time_span import format_time_span
+from dkv._text.escaping import escape
+from dkv._text.time_span import format_time_span
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import DURATION
 from dkv_services.formatting.json_values import JsonObject, to_unix_ms

@@ -6,9 +6,9 @@ from itertools import islice
 
 import click
 
-from dkv._host.text import escape
 from dkv._limits import KIB
-from dkv._time_span import format_time_span
+from dkv._text.escaping import escape
+from dkv._text.time_span import format_time_span
 from dkv.client import ChangePlan, Difference, SkippedKey
 from dkv_cli.output import write_raw
 from dkv_services.admin.import_export.private_keys import holds_private_key

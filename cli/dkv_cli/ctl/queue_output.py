@@ -5,9 +5,9 @@ from collections import defaultdict
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
-from dkv._advice import format_command, quote_argument
-from dkv._host.text import escape
-from dkv._time_span import format_time_span
+from dkv._text.advice import format_command, quote_argument
+from dkv._text.escaping import escape
+from dkv._text.time_span import format_time_span
 from dkv.recipes import JobInfo, JobReport, QueueHealth, QueueStatus
 from dkv.recipes._base import to_bytes
 from dkv_cli.ctl.pauses import format_pause, pause_to_json

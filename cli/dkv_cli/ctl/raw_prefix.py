@@ -2,9 +2,9 @@
 
 import click
 
-from dkv._advice import quote_argument
-from dkv._host.text import quote_key
 from dkv._prefixes import RawPrefix, is_bare
+from dkv._text.advice import quote_argument
+from dkv._text.escaping import quote_key
 
 raw_prefix_option = click.option(
     "--raw-prefix",

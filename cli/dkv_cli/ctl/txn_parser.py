@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 import click
 
-from dkv._host.text import escape
 from dkv._limits import MAX_LIST_LIMIT
 from dkv._protocol.txn import RELATIONS, TARGETS
+from dkv._text.escaping import escape
 from dkv.client import Compare, Do, If, RawPrefix
 from dkv_cli.ctl.raw_prefix import refuse_bare_name, refuse_empty_prefix
 from dkv_cli.parameter_types import INTEGER, LEASE

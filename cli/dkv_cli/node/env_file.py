@@ -16,10 +16,10 @@ from dotenv.variables import Variable, parse_variables
 
 from dkv._errors import Misconfigured
 from dkv._host.files import input_name, open_input
-from dkv._host.text import printable
-from dkv._host.text_input import read_text
-from dkv._host.variable_names import DKV_SETTINGS
+from dkv._input.text_files import read_text
+from dkv._input.variable_names import DKV_SETTINGS
 from dkv._limits import MIB
+from dkv._text.escaping import printable
 
 _MAX_FILE_BYTES = MIB
 _SYSTEMD_COMMENT = re.compile(r"(?m)^[ \t]*;.*")

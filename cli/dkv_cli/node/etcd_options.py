@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dkv._errors import Misconfigured
-from dkv._host.extras import require_etcd_extra
+from dkv._extras import require_etcd_extra
 from dkv._host.files import exists, open_input
 from dkv._ids import (
     WILDCARD_HOSTS,

@@ -2,7 +2,7 @@
 
 import click
 
-from dkv._host.variable_names import DKV_SETTINGS
+from dkv._input.variable_names import DKV_SETTINGS
 from dkv_cli.entry_point import Program
 from dkv_cli.node.settings import CERTIFICATE_OPTIONS
 

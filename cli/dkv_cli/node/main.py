@@ -15,9 +15,9 @@ import click
 from dkv import __version__
 from dkv._errors import DkvError, ExitCode, Misconfigured
 from dkv._host.platforms import require_posix
-from dkv._host.text import printable_lines
 from dkv._limits import INT_MAX, KIB, MIB, MS, RequestLimits
-from dkv._redaction import redact
+from dkv._text.escaping import printable_lines
+from dkv._text.redaction import redact
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.raft.settings import RETENTION
 from dkv_actors.core.timing import Timing

@@ -8,10 +8,10 @@ from typing import Any
 
 import click
 
-from dkv._advice import quote_argument
 from dkv._errors import FatalError, Misconfigured
 from dkv._host.files import is_file
 from dkv._host.output_files import check_output, is_stdout
+from dkv._text.advice import quote_argument
 from dkv_cli.entry_point import PosixCommand
 from dkv_cli.node.quota_option import quota_option
 from dkv_cli.node.reset_options import pop_reset_options, reset_options

@@ -21,7 +21,7 @@ from dkv._errors import (
     after_change,
     before_write,
 )
-from dkv._host.text import quote_key
+from dkv._text.escaping import quote_key
 from dkv._limits import DEFAULT_LIST_LIMIT
 from dkv._prefixes import check_not_empty
 from dkv._protocol import ops

@@ -4,7 +4,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from dkv._host.variable_names import TARGET_SETTINGS
+from dkv._input.variable_names import TARGET_SETTINGS
 from dkv._security.files import export_copies, import_copies
 from dkv.client._config.bundle import BundleText, text_or_path
 

@@ -15,10 +15,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv._advice import quote_argument
 from dkv._errors import Code, Misconfigured
 from dkv._ids import parse_address, split_addresses
-from dkv._redaction import contains_secret_key
 from dkv._security.armor import decode_pem
 from dkv._security.certificate import (
     CERTIFICATE_PEM_LABEL,
@@ -31,6 +29,8 @@ from dkv._security.files import check_text, read_file
 from dkv._security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND, Identity
 from dkv._security.secrets import KEY_PEM_LABEL, decode_secret, derive_curve_pair
 from dkv._security.trust_file import AUTHORITY_PEM_LABEL, Trust, read_trust
+from dkv._text.advice import quote_argument
+from dkv._text.redaction import contains_secret_key
 
 MAX_BUNDLE_BYTES = 64 * 1024
 _HEADER = "# dkv bundle of the "

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from dkv._errors import Misconfigured
 from dkv._host.platforms import user_config_directory
-from dkv._host.text_input import read_text
-from dkv._host.variables import read_variable
 from dkv._ids import check_name
+from dkv._input.text_files import read_text
+from dkv._input.variables import read_variable
 from dkv.client._config.bundle import BundleText
 
 _MAX_FILE_BYTES = 64 * 1024

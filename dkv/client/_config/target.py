@@ -20,9 +20,9 @@ from typing import NamedTuple
 
 from dkv._errors import Misconfigured
 from dkv._host.files import inherited_descriptor
-from dkv._host.variable_names import CLIENT_SETTINGS, check_spelling, check_target_prefix
-from dkv._host.variables import read_variable
 from dkv._ids import parse_address, split_addresses
+from dkv._input.variable_names import CLIENT_SETTINGS, check_spelling, check_target_prefix
+from dkv._input.variables import read_variable
 from dkv._security.errors import CertificateError
 from dkv._security.trust_file import load_trust
 from dkv.client._config.bundle import BundleText, load_bundle, text_or_path

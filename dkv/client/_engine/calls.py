@@ -16,7 +16,6 @@ from msgspec import Struct
 from msgspec.structs import astuple, replace
 
 from dkv._errors import Code, ConditionFailed, Invalid
-from dkv._host.text import quote_key
 from dkv._ids import personal_role
 from dkv._limits import MAX_LEASE_TTL_MS
 from dkv._prefixes import RawPrefix, check_not_empty, check_prefix, granted_ranges, removed_ranges
@@ -37,8 +36,9 @@ from dkv._protocol.results import (
 )
 from dkv._protocol.schema import RawOp
 from dkv._protocol.status import ClusterInfo, NodeStatus
-from dkv._redaction import redact
 from dkv._release import BOOTSTRAP_LEVEL
+from dkv._text.escaping import quote_key
+from dkv._text.redaction import redact
 from dkv.client._engine.early_read import EarlyRead
 from dkv.client._engine.grouping import ACCESS, UNBATCHED, CallResult
 from dkv.client._engine.page_options import PageOptions

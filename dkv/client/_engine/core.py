@@ -24,8 +24,8 @@ import zmq
 
 from dkv._errors import Code, Misconfigured, Rejected
 from dkv._host.clock import WallClock, memory_cluster_clocks, monotonic_us, now_s
-from dkv._host.variables import read_variable
 from dkv._ids import parse_address, split_addresses
+from dkv._input.variables import read_variable
 from dkv._limits import MAX_MEMBERS, MAX_VALUE_BYTES, MS, NEVER_US, SECOND
 from dkv._packing import pack
 from dkv._security.certificate import CLIENT_ROLES

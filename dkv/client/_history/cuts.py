@@ -10,9 +10,9 @@ from itertools import pairwise, takewhile
 from operator import attrgetter, eq
 
 from dkv._errors import Code, Compacted
-from dkv._host.text import quote_key
 from dkv._protocol.long_history import Floor
 from dkv._protocol.ranges import KeyRange
+from dkv._text.escaping import quote_key
 from dkv.client._results import HistoryCut, HistoryStart
 
 EMPTY_REVISION = 1  # The revision of a new cluster, which has no keys.

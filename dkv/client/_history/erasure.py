@@ -1,13 +1,13 @@
 """Compact the history on request, for all keys or for those under a prefix."""
 
 from dkv._errors import Code, Invalid, request_error
-from dkv._host.text import quote_key
 from dkv._prefixes import granted_ranges
 from dkv._protocol import ops
 from dkv._protocol.long_history import MAX_BOUND_BYTES, Cut, narrowest_range, pack_cuts
 from dkv._protocol.ranges import KeyRange
 from dkv._protocol.revisions import count_back
 from dkv._protocol.status import StateMachineStatus
+from dkv._text.escaping import quote_key
 from dkv.client._concurrency.callbacks import client_logger
 from dkv.client._engine import calls
 from dkv.client._engine.calls import CallSpec

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, NoReturn
 
-from dkv._missing_attribute import MissingAttribute
+from dkv._text.missing_attribute import MissingAttribute
 
 
 class NotAPermit:

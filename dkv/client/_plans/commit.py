@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from dkv._errors import Code, Compacted, ConditionFailed, Denied, Invalid, after_change
-from dkv._host.text import quote_key
 from dkv._limits import KIB, MAX_SUB_REVISIONS, MIB, RequestLimits, take_within_size
 from dkv._protocol import ops
 from dkv._protocol.results import Item, TxnResult
 from dkv._protocol.txn import TxnBody, pack_txn
+from dkv._text.escaping import quote_key
 from dkv.client import _txn as txn
 from dkv.client._engine import calls
 from dkv.client._engine.calls import CallSpec

@@ -10,9 +10,7 @@ from contextlib import suppress
 from itertools import compress
 from typing import NamedTuple
 
-from dkv._advice import format_command, quote_argument
 from dkv._errors import Code, ConditionFailed, Denied, Invalid
-from dkv._host.text import quote_key
 from dkv._limits import MAX_KEY_BYTES, MAX_TXN_KEYS, MAX_TXN_LIST_LENGTH, MIB
 from dkv._protocol import ops
 from dkv._protocol.ranges import KeyRange
@@ -20,6 +18,8 @@ from dkv._protocol.results import Item, TxnResult
 from dkv._protocol.txn import TxnBody, TxnCompare
 from dkv._running_work import classify_version, is_claim
 from dkv._schedule_record import RECORD_BOUNDS
+from dkv._text.advice import format_command, quote_argument
+from dkv._text.escaping import quote_key
 from dkv.client._engine import calls
 from dkv.client._engine.page_options import PageOptions
 from dkv.client._plans.layout import read_pages

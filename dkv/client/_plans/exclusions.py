@@ -4,11 +4,11 @@ import codecs
 import glob
 from collections.abc import Sequence
 
-from dkv._advice import quote_argument
 from dkv._errors import Compacted
 from dkv._protocol.long_history import Floor
 from dkv._protocol.ranges import KeyRange
 from dkv._running_work import NameFilter, classify_version
+from dkv._text.advice import quote_argument
 from dkv.client._engine import calls
 from dkv.client._history.cuts import (
     BACKUP_ADVICE,

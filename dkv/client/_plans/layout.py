@@ -9,11 +9,11 @@ from collections.abc import Callable
 from copy import copy
 
 from dkv._errors import Code, Invalid
-from dkv._host.text import quote_key
 from dkv._limits import MAX_APPLY_KEYS, MAX_KEY_BYTES, MAX_TXN_KEYS
 from dkv._protocol.ranges import KeyRange
 from dkv._protocol.results import Item, WatchEvent
 from dkv._running_work import NameFilter, classify_version
+from dkv._text.escaping import quote_key
 from dkv.client._engine import calls
 from dkv.client._engine.page_options import PageOptions
 from dkv.client._history.replay import Replay

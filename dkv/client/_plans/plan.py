@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Literal
 
 from msgspec import Struct
 
-from dkv._missing_attribute import MissingAttribute
+from dkv._text.missing_attribute import MissingAttribute
 from dkv.client._plans.layout import Layout
 from dkv.client._results import Difference
 

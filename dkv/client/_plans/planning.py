@@ -4,10 +4,10 @@ from collections.abc import Collection, Iterable, Mapping
 from operator import attrgetter
 
 from dkv._errors import Code, Compacted, ConditionFailed, Invalid
-from dkv._host.text import quote_key
 from dkv._limits import MAX_APPLY_KEYS, MAX_KEY_BYTES
 from dkv._protocol.results import Item
 from dkv._running_work import NameFilter, classify_version
+from dkv._text.escaping import quote_key
 from dkv.client._engine import calls
 from dkv.client._engine.calls import Key, as_bytes
 from dkv.client._history.bounds import last_change, read_bounds

@@ -5,13 +5,13 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from dkv._advice import format_command, quote_argument
 from dkv._errors import Code, Invalid, before_write, request_error
-from dkv._host.text import quote_key
 from dkv._prefixes import is_bare
 from dkv._protocol.long_history import Floor
 from dkv._protocol.ranges import KeyRange
 from dkv._protocol.results import Item
+from dkv._text.advice import format_command, quote_argument
+from dkv._text.escaping import quote_key
 from dkv.client._engine import calls
 from dkv.client._engine.calls import CallSpec
 from dkv.client._engine.grouping import CallResult

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from dkv._host.text import quote_key
 from dkv._protocol.results import Item
 from dkv._running_work import NameFilter, classify_version
+from dkv._text.escaping import quote_key
 from dkv.client._plans.plan import SkippedKey
 
 _MAX_NAMED = 5

@@ -6,10 +6,10 @@ from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
-from dkv._advice import format_command, quote_argument
-from dkv._host.text import escape
 from dkv._schedule_record import RunAttempt
-from dkv._time_span import format_time_span
+from dkv._text.advice import format_command, quote_argument
+from dkv._text.escaping import escape
+from dkv._text.time_span import format_time_span
 from dkv.recipes._scheduled_task.status import ScheduleStatus
 
 DEFAULT_MAX_OVERDUE_S = 300

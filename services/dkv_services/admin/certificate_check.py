@@ -7,7 +7,6 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv._advice import quote_argument
 from dkv._host.files import exists, is_file
 from dkv._security.certificate import CLIENT_ROLES, ROLES, Certificate
 from dkv._security.errors import CertificateError
@@ -19,6 +18,7 @@ from dkv._security.identity import (
 )
 from dkv._security.secrets import derive_curve_pair, is_encrypted, read_secret
 from dkv._security.trust_file import load_trust
+from dkv._text.advice import quote_argument
 from dkv.client._config.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
 from dkv_services.certs.advice import dir_flag
 from dkv_services.certs.revocation_file import read_revocation_file

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from dkv._errors import Misconfigured
-from dkv._host.text_input import read_text
+from dkv._input.text_files import read_text
 from dkv._limits import MIB
 
 # Each cloud's CLI reads additional CAs from the file in this variable, but obstore does not.

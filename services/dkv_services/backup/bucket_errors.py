@@ -7,8 +7,8 @@ and tokens. Most failures share one exception class, so they can only be told ap
 import html
 import re
 
-from dkv._host.text import escape
-from dkv._redaction import REDACTED, redact
+from dkv._text.escaping import escape
+from dkv._text.redaction import REDACTED, redact
 from dkv_services.backup.bucket_environment import CA_VARIABLES, secret_values
 from dkv_services.backup.object_store import (
     BucketUrl,

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import IO
 
 from dkv._errors import Misconfigured
+from dkv._git.exclusion import GITIGNORE, ignore_directory
 from dkv._host.files import exists, list_matching
-from dkv._host.git import GITIGNORE, ignore_directory
 from dkv._host.output_files import (
     TEMP_SUFFIX,
     create_private_directory,

@@ -15,11 +15,11 @@ from types import ModuleType
 from typing import IO, Any, Self, TypeVar
 
 from dkv._errors import Misconfigured
-from dkv._host.extras import require_backup_extra
+from dkv._extras import require_backup_extra
 from dkv._host.files import input_name, open_input
 from dkv._host.output_files import open_output
-from dkv._host.text_input import read_text
-from dkv._redaction import contains_secret_key
+from dkv._input.text_files import read_text
+from dkv._text.redaction import contains_secret_key
 from dkv_services.backup.file_format import BackupError
 from dkv_services.backup.streams import CHUNK_BYTES, Feeder, reader_from, writer_to
 

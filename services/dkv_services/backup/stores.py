@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from pathlib import Path
 
-from dkv._host.extras import require_backup_extra
+from dkv._extras import require_backup_extra
 from dkv_services.backup.directory_store import DirectoryStore
 from dkv_services.backup.object_store import ObjectStore, parse_url
 

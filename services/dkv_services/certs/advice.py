@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from dkv._advice import quote_argument
+from dkv._text.advice import quote_argument
 
 
 def dir_flag(directory: Path) -> str:

@@ -32,9 +32,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple
 
+from dkv._git.exclusion import ignore_directory
 from dkv._host.file_lock import lock_directory
 from dkv._host.files import exists, is_file, list_matching
-from dkv._host.git import ignore_directory
 from dkv._host.shared_directories import check_directory, find_entry
 from dkv._ids import is_valid_user_name
 from dkv._security.certificate import (

@@ -5,8 +5,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from dkv._extras import missing_extra
 from dkv._host.clock import now_ms
-from dkv._host.extras import missing_extra
 from dkv._host.files import exists
 from dkv._security.certificate import CLIENT_ROLES, Certificate
 from dkv._security.errors import CertificateError

@@ -6,8 +6,8 @@ from pathlib import Path
 from nacl import pwhash, secret
 from nacl.public import PrivateKey
 
+from dkv._git.exclusion import exclude_secret, ignore_directory
 from dkv._host.files import FileError, is_dir
-from dkv._host.git import exclude_secret, ignore_directory
 from dkv._host.output_files import open_output
 from dkv._packing import pack
 from dkv._security.armor import encode_pem

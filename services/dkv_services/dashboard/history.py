@@ -12,9 +12,9 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from dkv._errors import Compacted
-from dkv._host.text import escape
 from dkv._protocol import ops
 from dkv._protocol.results import HistoryResult
+from dkv._text.escaping import escape
 from dkv.client import AsyncClient, Event, HistoryCut, HistoryStart
 from dkv.client._history.cuts import shorten
 from dkv.client._results import to_event

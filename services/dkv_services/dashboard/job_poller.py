@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from typing import Any, Generic, TypeVar
 
 from dkv import lowlevel
-from dkv._host.text import printable
+from dkv._text.escaping import printable
 from dkv.client import AsyncClient, Compacted, Denied, Invalid, RequestError
 from dkv.recipes._scheduled_task.status import build_status_read
 from dkv.recipes._work_queue.admin.failures import sample_failures

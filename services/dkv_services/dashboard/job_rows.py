@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from datetime import datetime
 
-from dkv._host.text import escape
 from dkv._pause import Pause
+from dkv._text.escaping import escape
 from dkv.recipes import JobInfo, QueueStatus, ScheduleStatus
 from dkv.recipes._base import to_bytes
 from dkv.recipes._scheduled_task.check import DEFAULT_MAX_OVERDUE_S, find_problems

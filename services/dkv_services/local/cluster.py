@@ -12,10 +12,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from dkv._errors import DkvError, ExitCode, FatalError, Misconfigured
+from dkv._git.exclusion import ignore_directory
 from dkv._host.clock import monotonic_us
 from dkv._host.file_lock import lock_file
 from dkv._host.files import exists
-from dkv._host.git import ignore_directory
 from dkv._host.output_files import check_output
 from dkv._host.parent_death import ParentWatchdog
 from dkv._host.tcp_port import listen

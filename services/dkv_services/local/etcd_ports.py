@@ -12,8 +12,8 @@ from itertools import count
 from pathlib import Path
 
 from dkv._errors import DkvError
+from dkv._extras import require_etcd_extra
 from dkv._host.clock import monotonic_us
-from dkv._host.extras import require_etcd_extra
 from dkv._host.tcp_port import listen
 from dkv._ids import Address
 from dkv.client import Client

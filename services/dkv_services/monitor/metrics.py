@@ -10,7 +10,7 @@ from typing import get_args, get_type_hints
 from prometheus_client import Metric
 from prometheus_client.registry import Collector
 
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv.recipes import QueueHealth, QueueProblem, ScheduleHealth, ScheduleProblem
 from dkv_actors.runtime.metric_families import MetricDescription, create_family
 from dkv_services.monitor.survey import PrefixProblem, SurveyResult

@@ -12,9 +12,9 @@ from typing import Generic, Literal, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from dkv import lowlevel
-from dkv._host.text import quote_key
 from dkv._protocol.ranges import KeyRange
 from dkv._retry_log import RetryLog
+from dkv._text.escaping import quote_key
 from dkv.client import AccessList, AsyncClient, Code, Compacted, Denied, DkvError, Invalid
 from dkv.recipes import (
     AsyncScheduleControl,

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from dkv._host.clock import lease_clock
 from dkv._host.signals import receive_signals
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv.client import Event
 from dkv_services.formatting.items import watch_event_to_json
 from dkv_services.formatting.json_values import dump_json

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from dkv._host.signals import receive_signals
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv.client import AsyncClient
 from dkv.recipes import AsyncScheduledRun, AsyncScheduledTask
 from dkv_services.supervisor.guarded_command import GuardedCommand

@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 
 from dkv import lowlevel
 from dkv._host.signals import receive_signals
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv.client import AsyncClient, AsyncElection, AsyncPermit, LeaseLost, RequestError
 from dkv_services.formatting.text import shorten
 from dkv_services.supervisor.guarded_command import GuardedCommand

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv_cli.output import Table, print_result, print_rows
 from dkv_services.formatting.json_values import (
     bytes_from_json,

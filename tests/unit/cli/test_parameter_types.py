@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dkv._errors import Misconfigured
-from dkv._host.text import describe_control_character, printable
-from dkv._host.variables import read_variable
+from dkv._input.variables import read_variable
+from dkv._text.escaping import describe_control_character, printable
 from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.parameter_types import DIRECTORY, DURATION, FILE, IDENTIFIER, SIZE, Duration, Size
 

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from dkv._errors import Misconfigured
-from dkv._host.text_input import read_lines, read_text
+from dkv._input.text_files import read_lines, read_text
 from dkv._security.errors import CertificateError, CorruptFileError
 from dkv._security.files import read_file
 from dkv._security.trust_file import load_trust

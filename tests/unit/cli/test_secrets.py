@@ -12,10 +12,10 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from dkv import _redaction
 from dkv._ids import Address
 from dkv._packing import pack
-from dkv._redaction import redact
+from dkv._text import redaction
+from dkv._text.redaction import redact
 from dkv.client import Client
 from dkv.client._config.bundle import load_bundle
 from dkv.client._config.credentials import CredentialFiles
@@ -289,6 +289,6 @@ def test_ordinary_messages_are_not_redacted(message: str) -> None:
 
 
 def test_every_marker_is_found_at_every_position() -> None:
-    for marker in _redaction._encoded_markers():
-        for offset in range(2 * _redaction._PIECE_CHARS):
-            assert _redaction.contains_secret_key("?" * offset + marker), (marker, offset)
+    for marker in redaction._encoded_markers():
+        for offset in range(2 * redaction._PIECE_CHARS):
+            assert redaction.contains_secret_key("?" * offset + marker), (marker, offset)

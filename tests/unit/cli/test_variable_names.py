@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from dkv._errors import Misconfigured
-from dkv._host.variable_names import DKV_SETTINGS, DKVCTL_SETTINGS, PATH_SETTINGS, check_spelling
+from dkv._input.variable_names import DKV_SETTINGS, DKVCTL_SETTINGS, PATH_SETTINGS, check_spelling
 from dkv_cli.ctl.main import cli
 from dkv_cli.entry_point import CheckedCommand, LazyCommand
 from dkv_cli.node.main import dkv

@@ -15,19 +15,16 @@ import dkv.lowlevel
 TESTS = Path(__file__).parents[2]
 RECIPES = sorted((TESTS.parent / "dkv" / "recipes").rglob("*.py"))
 _UNRELATED_TO_THE_CLIENT = (
-    "dkv._advice.",
     "dkv._compat.",
     "dkv._errors.",
-    "dkv._host.text.",
     "dkv._guard.",
     "dkv._host.",
     "dkv._limits.",
-    "dkv._missing_attribute.",
     "dkv._pause.",
     "dkv._retry_log.",
     "dkv._running_work.",
     "dkv._schedule_record.",
-    "dkv._time_span.",
+    "dkv._text.",
 )
 
 

@@ -154,7 +154,7 @@ def test_no_table_link_or_path_is_broken() -> None:
     assert not problems, "\n".join(problems)
 
 
-def test_architecture_tree_lists_each_folder_of_the_packages_once() -> None:
+def test_architecture_tree_lists_each_folder_and_top_level_module_once() -> None:
     fences = [token for token in parse(ROOT / "ARCHITECTURE.md") if token.type == "fence"]
     [tree] = [fence for fence in fences if fence.info != "mermaid"]
     listed_paths: list[Path] = []
@@ -166,7 +166,9 @@ def test_architecture_tree_lists_each_folder_of_the_packages_once() -> None:
     assert [path for path in listed_paths if not path.exists()] == []
     tops = ("dkv", "actors", "services", "cli")
     packages = {init.parent for top in tops for init in (ROOT / top).rglob("__init__.py")}
-    assert packages - set(listed_paths) == set()
+    modules = [*ROOT.glob("dkv/*.py"), *ROOT.glob("services/dkv_services/*.py")]
+    expected = packages | {path for path in modules if path.stem != "__init__"}
+    assert expected - set(listed_paths) == set()
     assert [path for path, count in Counter(listed_paths).items() if count > 1] == []
 
 

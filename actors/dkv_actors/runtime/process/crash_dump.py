@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from dkv._redaction import REDACTED, redact
+from dkv._text.redaction import REDACTED, redact
 
 _TEMPLATE = """\
 # {node}: the {actor} actor failed on {when}.

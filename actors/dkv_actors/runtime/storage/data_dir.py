@@ -23,13 +23,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv._advice import quote_argument
 from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, Misconfigured
+from dkv._git.exclusion import GITIGNORE, exclude_matching, ignore_directory
 from dkv._host.clock import monotonic_us
 from dkv._host.file_lock import lock_file
 from dkv._host.files import exists, list_matching, sync_directory
-from dkv._host.git import GITIGNORE, exclude_matching, ignore_directory
 from dkv._host.shared_directories import check_directory, find_entry
+from dkv._text.advice import quote_argument
 from dkv_actors.core.log_store import HardState
 from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.runtime.storage.disk_space import FileDiskSpace, has_free_space

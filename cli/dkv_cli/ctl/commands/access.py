@@ -4,10 +4,10 @@ import click
 from msgspec.structs import asdict, replace
 
 from dkv._errors import after_change
-from dkv._host.text import quote_key
 from dkv._ids import personal_role
 from dkv._prefixes import is_bare, removed_ranges
 from dkv._security.certificate import CLIENT_ROLES
+from dkv._text.escaping import quote_key
 from dkv.client import AccessList, RangePermission, Revocation, User
 from dkv.client._config.caller_identity import load_caller_identity
 from dkv_actors.core.kv.access import BUILT_IN_ROLES

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from dkv._errors import before_write
-from dkv._host.text import quote_key
+from dkv._text.escaping import quote_key
 from dkv.client import AppliedPlan, ChangePlan
 from dkv.client._plans.commit import check_size
 from dkv_cli.ctl.advice import name_cluster

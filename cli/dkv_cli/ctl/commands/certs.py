@@ -15,8 +15,7 @@ from pathlib import Path
 import click
 
 from dkv._host.clock import now_ms
-from dkv._host.git import exclude_redirected_output
-from dkv._host.output_files import check_output, is_stdout
+from dkv._host.output_files import check_output, exclude_redirected_output, is_stdout
 from dkv._security.certificate import CLIENT_ROLES, NO_ROLE, fingerprint, read_certificate
 from dkv._security.expiry import describe_expiry
 from dkv._security.files import read_file

@@ -7,7 +7,7 @@ import click
 from dkv._errors import DkvError
 from dkv._host.clock import now_ms
 from dkv._host.files import exists, input_name, open_input
-from dkv._host.text_input import read_text
+from dkv._input.text_files import read_text
 from dkv._limits import MIB
 from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv_cli.ctl.commands.certs import dir_option, open_ca, prompt_replacement_passphrase

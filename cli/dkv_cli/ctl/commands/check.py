@@ -14,9 +14,9 @@ import click
 
 from dkv._errors import Misconfigured
 from dkv._host.files import input_name, open_input
-from dkv._host.text import escape
-from dkv._host.text_input import read_lines
+from dkv._input.text_files import read_lines
 from dkv._limits import MAX_VALUE_BYTES
+from dkv._text.escaping import escape
 from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows, reserve_stdout_for

@@ -5,10 +5,10 @@ from typing import Any
 
 import click
 
-from dkv._host.text import quote_key
 from dkv._limits import INT_MAX
 from dkv._prefixes import is_bare
 from dkv._protocol.revisions import count_back
+from dkv._text.escaping import quote_key
 from dkv.client import Client
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.ctl.raw_prefix import as_name, raw_prefix_option

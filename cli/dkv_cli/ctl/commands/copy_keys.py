@@ -5,8 +5,8 @@ from functools import partial
 
 import click
 
-from dkv._host.text import escape, quote_key
 from dkv._protocol.ops import Copy
+from dkv._text.escaping import escape, quote_key
 from dkv.client import SkippedKey
 from dkv.client._plans.copies import describe_skipped_by
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions

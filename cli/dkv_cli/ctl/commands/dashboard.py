@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dkv._host.extras import missing_extra
+from dkv._extras import missing_extra
 from dkv._host.output_files import check_output, open_output
-from dkv._host.variables import read_utf8_variable
 from dkv._ids import parse_address
+from dkv._input.variables import read_utf8_variable
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import complete_advice, print_note

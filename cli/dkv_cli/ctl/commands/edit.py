@@ -21,8 +21,8 @@ from dkv._errors import DkvError, before_write
 from dkv._host.files import exists, list_matching
 from dkv._host.platforms import DEFAULT_EDITOR, IS_WINDOWS, split_command
 from dkv._host.signals import existing_signals
-from dkv._host.text import escape
-from dkv._host.variables import read_variable
+from dkv._input.variables import read_variable
+from dkv._text.escaping import escape
 from dkv.client import Client, ConditionFailed, Item
 from dkv_cli.ctl.commands.keys import check_value_size
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions

@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 
 from dkv._host.output_files import open_output
-from dkv._host.text import quote_key
+from dkv._text.escaping import quote_key
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.ctl.raw_prefix import raw_prefix_option, refuse_bare_name
 from dkv_cli.output import print_note, print_warning

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv.client import Client, Compacted, Difference
 from dkv.client._history.cuts import describe_start
 from dkv_cli.ctl.diff_output import print_differences

@@ -9,8 +9,8 @@ import click
 
 from dkv._errors import RequestError, before_write
 from dkv._host.files import input_name, open_input
-from dkv._host.text import escape
 from dkv._limits import MIB
+from dkv._text.escaping import escape
 from dkv.client import Client
 from dkv.client._locks.contenders import parse_lock_name
 from dkv_cli.ctl.argument_parsing import NegativeNumberCommand

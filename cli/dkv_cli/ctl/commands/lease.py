@@ -4,7 +4,7 @@ from itertools import starmap
 
 import click
 
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv.client import LeaseInfo
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit

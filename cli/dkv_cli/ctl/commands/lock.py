@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv_cli.ctl.argument_parsing import WrapperCommand
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.ctl.streaming_output import RowStream

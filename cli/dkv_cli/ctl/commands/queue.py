@@ -5,9 +5,9 @@ from typing import Any
 
 import click
 
-from dkv._advice import format_command, quote_argument
 from dkv._errors import before_write
-from dkv._host.text import escape
+from dkv._text.advice import format_command, quote_argument
+from dkv._text.escaping import escape
 from dkv.recipes import QueueNotFound, QueueStatus, WorkQueue
 from dkv.recipes._base import to_bytes, to_text
 from dkv.recipes._work_queue.admin.check import DEFAULT_MAX_AGE_S, DEFAULT_MAX_DURATION_S

@@ -5,9 +5,9 @@ from datetime import datetime
 
 import click
 
-from dkv._advice import format_command, quote_argument
 from dkv._errors import before_write
-from dkv._host.text import escape
+from dkv._text.advice import format_command, quote_argument
+from dkv._text.escaping import escape
 from dkv.client import AppliedPlan, ChangePlan, Client, Code, Rejected
 from dkv.client._plans.reverts import describe_caveats
 from dkv_cli.ctl.advice import name_cluster

@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 import click
 
-from dkv._host.text import escape
-from dkv._time_span import format_time_span
+from dkv._text.escaping import escape
+from dkv._text.time_span import format_time_span
 from dkv.recipes import RunAttempt, RunNotStarted, ScheduleControl, ScheduleNotFound, ScheduleStatus
 from dkv.recipes._base import to_bytes
 from dkv.recipes._scheduled_task.check import DEFAULT_MAX_OVERDUE_S

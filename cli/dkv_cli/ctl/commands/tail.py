@@ -6,7 +6,7 @@ import time
 
 import click
 
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv.client import Denied, RequestError
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit

@@ -8,10 +8,10 @@ from typing import Any, TypeVar
 
 import click
 
-from dkv._advice import format_command, quote_argument
-from dkv._host.text import escape, printable
-from dkv._host.text_input import NotTextError, read_lines
+from dkv._input.text_files import NotTextError, read_lines
 from dkv._limits import MAX_TXN_PARTS, MAX_VALUE_BYTES
+from dkv._text.advice import format_command, quote_argument
+from dkv._text.escaping import escape, printable
 from dkv.client import Deleted, Outcome, Rejected
 from dkv_cli.ctl.commands.list_keys import format_token
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv.client import AsyncClient, Compacted, Event
 from dkv_cli.ctl.argument_parsing import WrapperCommand
 from dkv_cli.ctl.options import GlobalOptions

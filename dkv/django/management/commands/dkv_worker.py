@@ -12,8 +12,8 @@ from django.tasks import DEFAULT_TASK_BACKEND_ALIAS, task_backends
 
 from dkv._compat.process_identity import describe_process
 from dkv._errors import DkvError
+from dkv._input.units import parse_duration, parse_size
 from dkv._limits import MIB
-from dkv._units import parse_duration, parse_size
 from dkv.django._backend import Backend
 from dkv.django._cluster import check_is_named, is_under_test
 from dkv.django._options import BackendOptions, check_queue_name

@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
-from dkv._advice import format_command, quote_argument
+from dkv._text.advice import format_command, quote_argument
 from dkv.recipes._work_queue.admin.status import QueueStatus
 
 DEFAULT_MAX_AGE_S = 900.0

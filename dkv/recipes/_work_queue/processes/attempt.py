@@ -9,7 +9,7 @@ from typing import Any
 
 from dkv import lowlevel
 from dkv._compat import timers
-from dkv._host.text import printable
+from dkv._text.escaping import printable
 from dkv.client import AsyncClient
 from dkv.recipes._base import logger
 from dkv.recipes._work_queue.dead_letters import Reason

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from dkv._host.text import quote_key
+from dkv._text.escaping import quote_key
 from dkv.client import Code, Invalid
 from dkv.recipes._base import check_count, check_seconds
 

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dkv._compat import timers
 from dkv._errors import Misconfigured
 from dkv._guard.control import track_descendants
-from dkv._host.text import printable
+from dkv._text.escaping import printable
 from dkv.recipes._base import logger
 from dkv.recipes._work_queue.processes.child import Child
 from dkv.recipes._work_queue.processes.messages import Start

@@ -11,11 +11,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from dkv._advice import quote_argument
 from dkv._host.files import FileError, input_name, open_input
-from dkv._host.text import escape, quote_key
 from dkv._limits import MAX_APPLY_KEYS, MIB
 from dkv._running_work import NameFilter
+from dkv._text.advice import quote_argument
+from dkv._text.escaping import escape, quote_key
 from dkv.client import ChangePlan, Client
 from dkv_services.admin.import_export.directory_source import DirectorySource
 from dkv_services.admin.import_export.directory_walk import display_path

@@ -7,8 +7,8 @@ arrive, so nothing may be written until all objects have been verified.
 from collections.abc import Callable
 from typing import IO
 
-from dkv._host.text import quote_key
 from dkv._protocol.ranges import KeyRange
+from dkv._text.escaping import quote_key
 from dkv_actors.core.kv.version import Version
 from dkv_services.admin.import_export.export_format import ExportWriter
 from dkv_services.admin.import_export.exporter import ExportResult

@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv._host.git_command import Git, find_checkout, has_repository
-from dkv._host.text import printable
+from dkv._git.command import Git, find_checkout, has_repository
+from dkv._text.escaping import printable
 from dkv_services.admin.import_export.directory_walk import (
     DirectoryListing,
     DirectoryWalk,

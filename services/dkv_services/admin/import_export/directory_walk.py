@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dkv._host.files import is_link
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv_services.admin.import_export.source_items import SkippedItem, SourceError
 
 HIDDEN_TARGET_REASON = "symlink points to a hidden path"

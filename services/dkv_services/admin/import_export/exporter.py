@@ -7,7 +7,7 @@ from typing import IO, NamedTuple
 
 from dkv._host.files import FileError, is_file, open_input
 from dkv._host.output_files import is_stream
-from dkv._host.text_input import read_lines
+from dkv._input.text_files import read_lines
 from dkv._limits import KIB, MAX_LIST_LIMIT
 from dkv.client import Client
 from dkv_services.admin.import_export.export_format import ExportWriter, is_boundary

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from functools import cached_property
 from typing import NamedTuple
 
-from dkv._host.git_command import Git
+from dkv._git.command import Git
 from dkv_services.admin.import_export.git_index import GitIndex, IndexEntry, advise, split
 
 _ENCODING = "working-tree-encoding"

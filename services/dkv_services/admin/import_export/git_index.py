@@ -13,8 +13,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv._advice import quote_argument
-from dkv._host.git_command import Git
+from dkv._git.command import Git
+from dkv._text.advice import quote_argument
 
 _SHA1_CHARS = 40
 _TRUE = ("true", "yes", "on", "1")

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any
 
 from dkv._errors import Code
 from dkv._host.files import FileError
-from dkv._host.text import escape
 from dkv._limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH, MIB
+from dkv._text.escaping import escape
 from dkv.client import AsyncClient, Do, If, Invalid, RequestError, Uncertain
 from dkv_services.admin.import_export.progress import ProgressReporter
 from dkv_services.admin.import_export.queue_types import DoubtfulJobs, JobCounts

@@ -11,7 +11,7 @@ from typing import IO, Any
 
 import msgspec
 
-from dkv._host.text_input import decode_text, read_lines
+from dkv._input.text_files import decode_text, read_lines
 from dkv._limits import MIB
 from dkv_services.admin.import_export.source_items import SourceError
 

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import IO, Any
 
-from dkv._advice import quote_argument
-from dkv._host.text import quote_key
 from dkv._prefixes import is_bare
+from dkv._text.advice import quote_argument
+from dkv._text.escaping import quote_key
 from dkv_services.admin.import_export.export_format import ExportChecker, is_boundary
 from dkv_services.admin.import_export.json_entries import (
     BASE64_FIELDS_BY_ORIGIN,

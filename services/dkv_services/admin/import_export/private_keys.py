@@ -3,7 +3,7 @@
 import re
 from binascii import a2b_base64
 
-from dkv._redaction import contains_secret_key
+from dkv._text.redaction import contains_secret_key
 
 PRIVATE_KEY_REASON = "holds a private key; to store it anyway, add --private-keys"
 

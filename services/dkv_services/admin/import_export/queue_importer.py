@@ -26,10 +26,10 @@ from typing import NamedTuple
 import msgspec
 
 from dkv import lowlevel
-from dkv._advice import format_command, quote_argument
-from dkv._host.text import escape
 from dkv._limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH
 from dkv._pause import parse_pause
+from dkv._text.advice import format_command, quote_argument
+from dkv._text.escaping import escape
 from dkv.client import AsyncClient, Code, Do, If, Invalid, Uncertain
 from dkv.recipes._work_queue.admin.append import build_append
 from dkv.recipes._work_queue.admin.view import to_time

@@ -24,7 +24,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from dkv._host.text import quote_key
+from dkv._text.escaping import quote_key
 from dkv.client import Code, Invalid, Item
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, hash_name
 from dkv_services.admin.import_export.queue_source import strip_due

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, Self
 
-from dkv._host.text import quote_key
+from dkv._text.escaping import quote_key
 from dkv_services.formatting.text import format_count
 
 _MAX_SAMPLED_NAMES = 5

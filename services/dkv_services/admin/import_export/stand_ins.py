@@ -7,8 +7,8 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
+from dkv._git.command import has_repository
 from dkv._host.files import open_untrusted
-from dkv._host.git_command import has_repository
 from dkv._limits import MIB
 from dkv_services.admin.import_export.directory_walk import DirectoryListing
 

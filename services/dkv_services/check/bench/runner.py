@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 from dkv._errors import Misconfigured
 from dkv._host.resources import request_open_files
-from dkv._host.text import escape
 from dkv._limits import SECOND
 from dkv._protocol.status import NodeStatus
+from dkv._text.escaping import escape
 from dkv.client import Client, Denied, RequestError
 from dkv.client._config.credentials import CredentialFiles
 from dkv.client._engine.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS

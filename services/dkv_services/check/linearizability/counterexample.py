@@ -10,7 +10,7 @@ dropped.
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv_services.check.linearizability.model import ABSENT, KeyState
 from dkv_services.check.linearizability.operation import RecordedOp
 from dkv_services.check.linearizability.search import KeyVerdict, find_final_states, search

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from dkv._errors import Code
 from dkv._host.output_files import open_output
-from dkv._host.text import escape
 from dkv._protocol import ops
+from dkv._text.escaping import escape
 from dkv.client import AsyncClient, RequestError
 from dkv_services.admin.monitoring.node_set import create_pinned_client, discover_nodes, query_nodes
 from dkv_services.check.linearizability import RecordedOp, write_line

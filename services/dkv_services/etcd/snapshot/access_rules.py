@@ -9,10 +9,10 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from dkv._host.text import quote_key
 from dkv._ids import is_valid_user_name
 from dkv._limits import MIB
 from dkv._protocol.access import RangePermission, Revocation, User
+from dkv._text.escaping import quote_key
 from dkv_actors.core.kv.access import (
     ADMIN,
     BACKUP,

@@ -2,7 +2,7 @@
 
 from typing import IO
 
-from dkv._host.extras import require_protobuf
+from dkv._extras import require_protobuf
 from dkv_services.backup.file_format import BackupReader, BackupSource
 from dkv_services.etcd.snapshot.bolt import has_bolt_magic
 

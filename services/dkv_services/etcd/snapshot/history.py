@@ -11,8 +11,8 @@ from itertools import groupby, takewhile
 from msgspec import Struct
 from msgspec.msgpack import Decoder
 
-from dkv._host.text import quote_key
 from dkv._limits import MAX_KEY_BYTES, MAX_SUB_REVISIONS, MAX_VALUE_BYTES, MIB
+from dkv._text.escaping import quote_key
 from dkv_actors.core.kv.version import Version, id_at
 from dkv_actors.core.limits import MAX_REVISION
 from dkv_services.backup.file_format import BackupError

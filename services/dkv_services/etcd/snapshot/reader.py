@@ -15,11 +15,11 @@ import msgspec
 from google.protobuf.message import DecodeError
 
 from dkv._errors import Misconfigured
-from dkv._host.text import quote_key
 from dkv._ids import CLUSTER_ID_BYTES
 from dkv._limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB, MIN_LEASE_TTL_MS
 from dkv._packing import unpack
 from dkv._protocol.results import BackupLease
+from dkv._text.escaping import quote_key
 from dkv_actors.core.kv.leases import NO_OWNER, is_short
 from dkv_actors.core.kv.store import SUM_MASK
 from dkv_actors.core.kv.version import Version, version_bytes

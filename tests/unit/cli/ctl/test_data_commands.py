@@ -12,9 +12,9 @@ import pytest
 
 from dkv._compat.process_identity import describe_process
 from dkv._errors import Code, request_error
-from dkv._host.text import escape
 from dkv._limits import MAX_KEY_BYTES
 from dkv._protocol.status import NodeStatus, StateMachineStatus
+from dkv._text.escaping import escape
 from dkv.client import Client, ConditionFailed, Unavailable, Uncertain
 from dkv.client._results import Response
 from dkv.testing import MemoryCluster

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv.client import Compare, Do, If
 from dkv_cli.ctl.txn_parser import parse_compare, parse_operation
 

@@ -14,7 +14,7 @@ import pytest
 
 import dkv.client
 import dkv.testing
-from dkv._missing_attribute import MissingAttribute
+from dkv._text.missing_attribute import MissingAttribute
 from dkv.client import AsyncClient, Client
 from dkv.client._engine.page_options import PageOptions
 from tools import page_options, sync_methods

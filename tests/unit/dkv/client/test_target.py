@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from dkv._redaction import contains_secret_key
+from dkv._text.redaction import contains_secret_key
 from dkv.client import AsyncClient, Client, Misconfigured
 from dkv.client._config.contexts import Context
 from dkv.client._config.target import TargetOptions, find_target

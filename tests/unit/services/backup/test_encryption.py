@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from dkv._errors import Misconfigured
-from dkv._redaction import redact
+from dkv._text.redaction import redact
 from dkv_services.backup.encryption import (
     AgeIdentity,
     DecryptionError,

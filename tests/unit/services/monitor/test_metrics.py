@@ -11,7 +11,7 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from dkv import Client, Code, Compacted, Do, lowlevel
-from dkv._host.text import escape
+from dkv._text.escaping import escape
 from dkv.recipes import ScheduleControl, Worker, WorkQueue
 from dkv.testing import MemoryCluster
 from dkv_services.admin.monitoring import name_search

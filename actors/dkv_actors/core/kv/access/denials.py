@@ -4,10 +4,10 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from dkv._access_advice import ADVICE_WITHOUT_KEYS, advise
-from dkv._host.text import quote_key
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.scopes import KeyAccess
 from dkv._protocol.txn import TARGETS
+from dkv._text.escaping import quote_key
 from dkv_actors.core.kv.access.roles import ADMIN, BACKUP
 from dkv_actors.core.messages.payloads import Caller, Credential
 

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import takewhile
 
 from dkv._errors import Misconfigured
-from dkv._host.text import printable
+from dkv._text.escaping import printable
 
 
 def _names(prefix: str, suffixes: str) -> tuple[str, ...]:

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from dkv._git.exclusion import ignore_directory
 from dkv._host.files import FileError
-from dkv._host.git import ignore_directory
 from dkv._host.output_files import open_output
 from dkv.client._config.contexts import Context
 from dkv_services.admin.contexts import save_context

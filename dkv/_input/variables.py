@@ -3,7 +3,7 @@
 import os
 
 from dkv._errors import Misconfigured
-from dkv._host.text import describe_control_character
+from dkv._text.escaping import describe_control_character
 
 
 def read_variable(name: str) -> str | None:

@@ -7,12 +7,11 @@ a warning says so.
 
 import os
 import re
-import sys
 from contextlib import suppress
 from pathlib import Path
 
-from dkv._host.git_command import Git, find_checkout
-from dkv._host.text import printable
+from dkv._git.command import Git, find_checkout
+from dkv._text.escaping import printable
 
 GITIGNORE = ".gitignore"
 _IGNORE_ALL = b"# Created by dkv. This directory holds secrets.\n*\n"
@@ -82,19 +81,6 @@ def exclude_matching(directory: Path, *patterns: str) -> None:
         return
     for file in exclude_files:
         _report(f"note: dkv's files in {path} are secret, so they are now listed in {file}")
-
-
-def exclude_redirected_output(fd: int) -> None:
-    """Like `exclude_secret`, for the file to which a shell has redirected a descriptor, if any."""
-    with suppress(OSError):
-        if sys.platform == "darwin":
-            import fcntl
-
-            path = os.fsdecode(fcntl.fcntl(fd, fcntl.F_GETPATH, bytes(1024)).rstrip(b"\0"))
-        else:  # Windows has no such link, and PowerShell redirects through a pipe.
-            path = os.readlink(f"/proc/self/fd/{fd}")
-        if os.path.isfile(path):
-            exclude_secret(path)
 
 
 def _escape(path: bytes) -> bytes:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv._host.text import printable, quote_key
+from dkv._text.escaping import printable, quote_key
 
 
 @pytest.mark.parametrize(

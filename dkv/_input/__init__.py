@@ -1,0 +1,1 @@
+"""Reads what a program is given: environment variables, text files, durations and sizes."""

@@ -1,0 +1,1 @@
+"""The parts of messages for people: escaped text, redacted secrets and advice."""
