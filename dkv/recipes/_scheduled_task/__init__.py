@@ -24,4 +24,12 @@ record, and its claim fails if they have changed since.
     control      checking, pausing and triggering a task; blocking_control is generated from it
     blocking     the classes for `Client`
     entry_list   which tasks an application has, for the Celery scheduler
+
+Besides the public classes, the services and the CLI use only the names below.
 """
+
+from dkv.recipes._scheduled_task.check import DEFAULT_MAX_OVERDUE_S
+from dkv.recipes._scheduled_task.check import find_problems as find_schedule_problems
+from dkv.recipes._scheduled_task.status import build_status_read, parse_statuses
+
+__all__ = ["DEFAULT_MAX_OVERDUE_S", "build_status_read", "find_schedule_problems", "parse_statuses"]

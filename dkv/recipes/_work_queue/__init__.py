@@ -31,4 +31,41 @@ An operator's `cancel` leads from any state to gone. Each transition is one tran
     worker/        claiming and running jobs
     processes/     the worker that runs jobs in child processes
     admin/         the methods of operators
+
+Besides the public classes, the services and the CLI use only the names below, and the process
+worker's `options` and `run`, which the library does not load otherwise.
 """
+
+from dkv.recipes._work_queue.admin.append import build_append, place_imported
+from dkv.recipes._work_queue.admin.check import DEFAULT_MAX_AGE_S, DEFAULT_MAX_DURATION_S
+from dkv.recipes._work_queue.admin.check import find_problems as find_queue_problems
+from dkv.recipes._work_queue.admin.failures import Failure, sample_failures
+from dkv.recipes._work_queue.admin.listing import list_jobs
+from dkv.recipes._work_queue.admin.methods import DEFAULT_LIMIT
+from dkv.recipes._work_queue.admin.search import QueueScan
+from dkv.recipes._work_queue.admin.status import read_status
+from dkv.recipes._work_queue.admin.view import to_time
+from dkv.recipes._work_queue.feature_level import explain_level, require_level
+from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, hash_name, parse_crashes, parse_due
+
+__all__ = [
+    "DEFAULT_LIMIT",
+    "DEFAULT_MAX_AGE_S",
+    "DEFAULT_MAX_DURATION_S",
+    "Failure",
+    "JobKeys",
+    "QueueKeys",
+    "QueueScan",
+    "build_append",
+    "explain_level",
+    "find_queue_problems",
+    "hash_name",
+    "list_jobs",
+    "parse_crashes",
+    "parse_due",
+    "place_imported",
+    "read_status",
+    "require_level",
+    "sample_failures",
+    "to_time",
+]

@@ -212,7 +212,7 @@ class PauseSummary(TypedDict):
     until_ms: int | None
 
 
-class JobRow(TypedDict, total=False):
+class RecipeRow(TypedDict, total=False):
     """A queue or a schedule. If it cannot be read, it has only a name and a problem.
 
     In this and the next three types, all text except names is escaped for display.
@@ -223,7 +223,7 @@ class JobRow(TypedDict, total=False):
     pause: PauseSummary | None
 
 
-class QueueRow(JobRow, total=False):
+class QueueRow(RecipeRow, total=False):
     """A work queue."""
 
     waiting: int
@@ -235,7 +235,7 @@ class QueueRow(JobRow, total=False):
     longest_running_ms: int | None
 
 
-class ScheduleRow(JobRow, total=False):
+class ScheduleRow(RecipeRow, total=False):
     """A scheduled task."""
 
     schedule: str

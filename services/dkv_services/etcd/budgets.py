@@ -11,8 +11,8 @@ not require authentication, its anonymous callers count as one user. A budget co
     event-loop time        the user's tasks wait (scheduler.py)
     requests to the node   the user's requests wait
     connections            the user with the most connections loses one (transport/connection.py)
-    watches                new watches are rejected (services/watch_feed.py)
-    lease renewals         streams read fewer requests ahead (services/leases.py)
+    watches                new watches are rejected (handlers/watch_feed.py)
+    lease renewals         streams read fewer requests ahead (handlers/leases.py)
 """
 
 import asyncio

@@ -22,14 +22,14 @@ from dkv.recipes import (
     ScheduleHealth,
     ScheduleStatus,
 )
-from dkv.recipes._scheduled_task.check import DEFAULT_MAX_OVERDUE_S
-from dkv.recipes._work_queue.admin.check import (
+from dkv.recipes._scheduled_task import DEFAULT_MAX_OVERDUE_S
+from dkv.recipes._work_queue import (
     DEFAULT_MAX_AGE_S,
     DEFAULT_MAX_DURATION_S,
-    find_problems,
+    QueueKeys,
+    find_queue_problems,
+    read_status,
 )
-from dkv.recipes._work_queue.admin.status import read_status
-from dkv.recipes._work_queue.keys import QueueKeys
 from dkv_services.admin.monitoring.name_search import FoundNames, NameSearch
 from dkv_services.admin.readable_ranges import ScanRange, find_readable_ranges
 from dkv_services.formatting.text import format_count
@@ -227,7 +227,7 @@ class Surveyor:
             status = await read_status(self._kv, keys, keys.dead_letters(None))
         except Compacted:  # A second try reads a newer revision.
             status = await read_status(self._kv, keys, keys.dead_letters(None))
-        problems = find_problems(
+        problems = find_queue_problems(
             status,
             self._now(),
             self._limits.max_age_s,

@@ -11,8 +11,8 @@ from click.core import ParameterSource
 from dkv import lowlevel
 from dkv._ids import parse_address
 from dkv.client import Client
-from dkv.recipes._scheduled_task.check import DEFAULT_MAX_OVERDUE_S
-from dkv.recipes._work_queue.admin.check import DEFAULT_MAX_AGE_S, DEFAULT_MAX_DURATION_S
+from dkv.recipes._scheduled_task import DEFAULT_MAX_OVERDUE_S
+from dkv.recipes._work_queue import DEFAULT_MAX_AGE_S, DEFAULT_MAX_DURATION_S
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.log_output import logging_to_stderr
 from dkv_cli.parameter_types import BYTES, DURATION, DURATION_OR_OFF

@@ -10,8 +10,7 @@ from dkv._text.advice import format_command, quote_argument
 from dkv._text.escaping import escape
 from dkv.recipes import QueueNotFound, QueueStatus, WorkQueue
 from dkv.recipes._base import to_bytes, to_text
-from dkv.recipes._work_queue.admin.check import DEFAULT_MAX_AGE_S, DEFAULT_MAX_DURATION_S
-from dkv.recipes._work_queue.admin.methods import DEFAULT_LIMIT
+from dkv.recipes._work_queue import DEFAULT_LIMIT, DEFAULT_MAX_AGE_S, DEFAULT_MAX_DURATION_S
 from dkv_cli.ctl.argument_parsing import NegativeNumberCommand
 from dkv_cli.ctl.commands.keys import check_value_size, read_value
 from dkv_cli.ctl.commands.queue_work import work

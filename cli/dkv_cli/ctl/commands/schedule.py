@@ -10,8 +10,7 @@ from dkv._text.escaping import escape
 from dkv._text.time_span import format_time_span
 from dkv.recipes import RunAttempt, RunNotStarted, ScheduleControl, ScheduleNotFound, ScheduleStatus
 from dkv.recipes._base import to_bytes
-from dkv.recipes._scheduled_task.check import DEFAULT_MAX_OVERDUE_S
-from dkv.recipes._scheduled_task.status import parse_statuses
+from dkv.recipes._scheduled_task import DEFAULT_MAX_OVERDUE_S, parse_statuses
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.ctl.pauses import (
     duration_option,

@@ -31,10 +31,15 @@ from dkv._pause import parse_pause
 from dkv._text.advice import format_command, quote_argument
 from dkv._text.escaping import escape
 from dkv.client import AsyncClient, Code, Do, If, Invalid, Uncertain
-from dkv.recipes._work_queue.admin.append import build_append
-from dkv.recipes._work_queue.admin.view import to_time
-from dkv.recipes._work_queue.feature_level import explain_level, require_level
-from dkv.recipes._work_queue.keys import JobKeys, QueueKeys
+from dkv.recipes._work_queue import (
+    JobKeys,
+    QueueKeys,
+    build_append,
+    explain_level,
+    place_imported,
+    require_level,
+    to_time,
+)
 from dkv_services.admin.import_export.queue_progress import ImportHistory, Verdict, progress_prefix
 from dkv_services.admin.import_export.queue_source import SourceJob, SourceQueue
 from dkv_services.admin.import_export.queue_types import DoubtfulJobs, JobCounts
@@ -273,17 +278,7 @@ class QueueImporter:
         return True
 
     def _build_append(self, job: SourceJob) -> Do:
-        keys = job.keys
-        if (attempts := keys.dead_attempts) is not None:
-            if origin := self._options.origins.get(keys.dead_origin):
-                letter = JobKeys(origin, origin.jobs, keys.id)
-                keys = letter.as_dead_letter(self._queue, 0, attempts)
-        elif job.crashes:
-            # The new position is not known here, so the job cannot get an attempts key.
-            failures = keys.earlier_failures + job.crashes
-            due_ms = keys.due_ms
-            moved = keys.delayed_until(due_ms, failures) if due_ms else keys.at_back(0, failures)
-            keys = JobKeys(self._queue, keys.lane, moved.position)
+        keys = place_imported(job.keys, job.crashes, self._options.origins)
         also = [Do.put(keys.reason, job.reason)] if keys.reason and job.reason else []
         refusal = self._queue.refused + keys.id
         if keys.id in self._refused_ids:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from dkv._schedule_record import parse_record
 from dkv.client import AsyncClient, Invalid
-from dkv.recipes._work_queue.admin.search import QueueScan
+from dkv.recipes._work_queue import QueueScan
 from dkv_services.admin.readable_ranges import ScanRange
 
 _MAX_PAGES_PER_STEP = 20
