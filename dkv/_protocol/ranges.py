@@ -1,6 +1,8 @@
 """Key ranges. A range is the half-open interval [start, end); an empty end means no upper bound."""
 
 from collections.abc import Iterable
+from itertools import takewhile
+from operator import eq
 from typing import NamedTuple
 
 from dkv._errors import Code
@@ -45,6 +47,11 @@ def end_of_prefix(prefix: bytes) -> bytes:
     if not stem:
         return b""
     return stem[:-1] + bytes((stem[-1] + 1,))
+
+
+def common_start(first: bytes, second: bytes) -> bytes:
+    """Return the longest prefix of both keys."""
+    return first[: sum(takewhile(bool, map(eq, first, second)))]
 
 
 def find_written_key(

@@ -6,12 +6,12 @@ covers it. A name may therefore stand for some keys whose history is longer.
 
 import time
 from collections.abc import Iterable, Sequence
-from itertools import pairwise, takewhile
-from operator import attrgetter, eq
+from itertools import pairwise
+from operator import attrgetter
 
 from dkv._errors import Code, Compacted
 from dkv._protocol.long_history import Floor
-from dkv._protocol.ranges import KeyRange
+from dkv._protocol.ranges import KeyRange, common_start
 from dkv._text.escaping import quote_key
 from dkv.client._results import HistoryCut, HistoryStart
 
@@ -25,7 +25,7 @@ def name_floor(floor: Floor) -> HistoryCut:
     start, end = floor.keys
     single_key = floor.keys == KeyRange.only(start)
     if not single_key:
-        start = start[: len(_common_start(start, end)) + 1]
+        start = start[: len(common_start(start, end)) + 1]
         while start and not _reaches(KeyRange.under(start), end):
             start = start[:-1]
     return HistoryCut(start, single_key, floor.revision, floor.timestamp_ms)
@@ -33,10 +33,6 @@ def name_floor(floor: Floor) -> HistoryCut:
 
 def _reaches(keys: KeyRange, end: bytes) -> bool:
     return not keys.end or b"" < end <= keys.end
-
-
-def _common_start(first: bytes, second: bytes) -> bytes:
-    return first[: sum(takewhile(bool, map(eq, first, second)))]
 
 
 def summarize(keys: KeyRange, floors: Iterable[Floor]) -> HistoryStart:
@@ -67,7 +63,7 @@ def shorten(cuts: Sequence[HistoryCut], count: int) -> list[HistoryCut]:
     """Replace the most similar of some sorted cuts with their common prefix, until few are left."""
     if len(cuts) <= count:
         return [*cuts]
-    shared = [len(_common_start(a.prefix, b.prefix)) for a, b in pairwise(cuts)]
+    shared = [len(common_start(a.prefix, b.prefix)) for a, b in pairwise(cuts)]
     threshold = sorted(shared)[count - 1]
     ends = [index + 1 for index, length in enumerate(shared) if length < threshold]
     return [_merge(cuts[start:end]) for start, end in pairwise([0, *ends, len(cuts)])]
@@ -77,7 +73,7 @@ def _merge(cuts: Sequence[HistoryCut]) -> HistoryCut:
     latest = max(cuts, key=attrgetter("store_revision"))
     if len(cuts) == 1:
         return latest
-    prefix = _common_start(cuts[0].prefix, cuts[-1].prefix)
+    prefix = common_start(cuts[0].prefix, cuts[-1].prefix)
     return HistoryCut(prefix, False, latest.store_revision, latest.timestamp_ms)
 
 

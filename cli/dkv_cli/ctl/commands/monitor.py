@@ -12,7 +12,8 @@ from dkv import lowlevel
 from dkv._ids import parse_address
 from dkv.client import Client
 from dkv.recipes._scheduled_task import DEFAULT_MAX_OVERDUE_S
-from dkv.recipes._work_queue import DEFAULT_MAX_AGE_S, DEFAULT_MAX_DURATION_S
+from dkv.recipes._work_queue import DEFAULT_MAX_DURATION_S
+from dkv_cli.ctl.commands.queue import max_age_option
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.log_output import logging_to_stderr
 from dkv_cli.parameter_types import BYTES, DURATION, DURATION_OR_OFF
@@ -30,14 +31,7 @@ from dkv_services.monitor.survey import Limits, Surveyor
     metavar="HOST:PORT",
     help="Address to listen on. Omit the host to listen on all interfaces.",
 )
-@click.option(
-    "--max-age",
-    type=DURATION,
-    default=f"{DEFAULT_MAX_AGE_S / 60:g}m",
-    show_default=True,
-    metavar="DURATION",
-    help="How long a job may wait for a worker.",
-)
+@max_age_option
 @click.option(
     "--max-duration",
     type=DURATION_OR_OFF,

@@ -40,6 +40,15 @@ _dead_letter_queue_option = click.option(
     "used needs this.",
 )
 
+max_age_option = click.option(
+    "--max-age",
+    type=DURATION,
+    default=f"{DEFAULT_MAX_AGE_S / 60:g}m",
+    show_default=True,
+    metavar="DURATION",
+    help="How long a job may wait for a worker.",
+)
+
 
 @click.group(cls=CtlGroup)
 def queue() -> None:
@@ -373,14 +382,7 @@ def resume(global_options: GlobalOptions, name: bytes) -> None:
 
 @queue.command()
 @click.argument("names", metavar="NAME...", type=KEY, nargs=-1, required=True)
-@click.option(
-    "--max-age",
-    type=DURATION,
-    default=f"{DEFAULT_MAX_AGE_S / 60:g}m",
-    show_default=True,
-    metavar="DURATION",
-    help="How long a job may wait for a worker.",
-)
+@max_age_option
 @click.option(
     "--max-duration",
     type=DURATION_OR_OFF,

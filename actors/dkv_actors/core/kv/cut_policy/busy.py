@@ -23,9 +23,9 @@ from typing import NamedTuple
 
 from dkv._limits import MAX_SUB_REVISIONS
 from dkv._protocol.long_history import MAX_BOUND_BYTES
-from dkv._protocol.ranges import KeyRange
+from dkv._protocol.ranges import KeyRange, common_start
 from dkv._running_work import NameFilter
-from dkv_actors.core.kv.cut_policy.census import Census, common_start, find_span, without
+from dkv_actors.core.kv.cut_policy.census import Census, find_span, without
 from dkv_actors.core.kv.key_index import is_live, latest_id, put_count, unpack_latest
 from dkv_actors.core.kv.keys import Keys
 from dkv_actors.core.kv.steps import KEYS_PER_STEP, Steps

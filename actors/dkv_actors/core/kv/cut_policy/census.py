@@ -8,8 +8,8 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Iterator
 from heapq import merge
-from itertools import accumulate, islice, repeat, takewhile
-from operator import eq, floordiv, mod
+from itertools import accumulate, islice, repeat
+from operator import floordiv, mod
 from typing import NamedTuple, TypeVar
 
 from dkv._protocol.ranges import KeyRange
@@ -94,8 +94,3 @@ def without(keys: KeyRange, holes: list[KeyRange]) -> Iterator[KeyRange]:
         start = max(start, hole.end)
     if not (rest := KeyRange(start, keys.end)).is_empty():
         yield rest
-
-
-def common_start(first: bytes, last: bytes) -> bytes:
-    """Return the longest prefix of both keys."""
-    return first[: sum(takewhile(bool, map(eq, first, last)))]

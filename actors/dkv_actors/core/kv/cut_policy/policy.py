@@ -18,11 +18,10 @@ from typing import NamedTuple
 
 from dkv._limits import MAX_SUB_REVISIONS
 from dkv._protocol.long_history import MAX_BOUND_BYTES, MAX_CUTS, Cut, narrowest_range
-from dkv._protocol.ranges import KeyRange, end_of_prefix
+from dkv._protocol.ranges import KeyRange, common_start, end_of_prefix
 from dkv_actors.core.kv.cut_policy.busy import Busy, find_busy
 from dkv_actors.core.kv.cut_policy.census import (
     Census,
-    common_start,
     find_span,
     sort_in_steps,
     take_census,
