@@ -150,8 +150,9 @@ class Program(CommandGroup):
             raise _sanitize(self.convert_error(error)) from None
         except click.ClickException as error:
             raise _sanitize(error) from None
-        except (KeyboardInterrupt, click.Abort):
-            raise CommandError("interrupted", Exit.INTERRUPTED) from None
+        except (KeyboardInterrupt, click.Abort) as interrupt:
+            message = "; ".join(["interrupted", *getattr(interrupt, "__notes__", ())])
+            raise CommandError(message, Exit.INTERRUPTED) from None
         except BrokenPipeError:  # The reader exited, as in `dkvctl list | head`.
             return None
         except OSError as error:

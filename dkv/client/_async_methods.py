@@ -1042,6 +1042,9 @@ class AsyncMethods(ABC):
                     requests = procedure.send([await self._try_call(requests[0], timeout)])
                 else:
                     requests = procedure.send(await self._call_batch(requests, timeout))
+        except KeyboardInterrupt as interrupt:
+            procedure.throw(interrupt)  # It may add a note on what it has changed.
+            raise
         except StopIteration as stop:
             result: T = stop.value
             return result

@@ -2,6 +2,7 @@
 
 A procedure is a generator. It yields the calls that it needs next, and the client sends it their
 results, so it does no I/O itself. Procedures call each other with `yield from`.
+A `KeyboardInterrupt` during a call is raised at that `yield`.
 """
 
 from collections.abc import Generator, Sequence

@@ -27,7 +27,12 @@ def delete_in_batches(op: ops.DeleteRange) -> Procedure[int]:
     requests = [request]  # Most ranges need only one batch.
     total = 0
     while True:
-        outcomes = yield requests
+        try:
+            outcomes = yield requests
+        except KeyboardInterrupt as interrupt:
+            progress = f"deleted at least {total:,} of the keys"
+            interrupt.add_note(progress if total else "some keys may have been deleted")
+            raise
         errors = [outcome for outcome in outcomes if isinstance(outcome, RequestError)]
         batches = [
             DeleteRangeResult.from_wire(outcome.result)

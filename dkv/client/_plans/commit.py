@@ -62,8 +62,13 @@ def _commit_batches(plan: ChangePlan) -> Procedure[AppliedPlan]:
     while count < total:
         candidates = plan.changes[count : count + _BATCH_KEYS]
         batch = take_within_size(_BATCH_BYTES, candidates, change_bytes)
-        with after_change(f"reverting {count:,} of {total:,} keys" if count else ""):
-            revisions.append((yield from write_unguarded(plan.prefix, batch)).mod_revision)
+        try:
+            with after_change(f"reverting {count:,} of {total:,} keys" if count else ""):
+                revisions.append((yield from write_unguarded(plan.prefix, batch)).mod_revision)
+        except KeyboardInterrupt as interrupt:
+            progress = f"reverted at least {count:,} of {total:,} keys"
+            interrupt.add_note(progress if count else "some keys may have been reverted")
+            raise
         count += len(batch)
     return AppliedPlan(count, revisions[-1], revisions[0] - 1, is_atomic=False)
 

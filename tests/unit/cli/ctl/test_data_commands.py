@@ -609,6 +609,22 @@ def test_partial_delete_says_how_far_it_came(ctl: Ctl, error: Exception, code: E
     assert f"failed after deleting {count} of the keys" in message
 
 
+@pytest.mark.parametrize(
+    ("first", "progress"),
+    [
+        (KeyboardInterrupt, "some keys may have been deleted"),
+        (Response((1_000, True), store_revision=1), "deleted at least 1,000 of the keys"),
+    ],
+)
+def test_interrupted_delete_says_how_far_it_came(ctl: Ctl, first: object, progress: str) -> None:
+    with (
+        patch.object(Client, "_try_call", side_effect=[first]),
+        patch.object(Client, "_call_batch", side_effect=KeyboardInterrupt),
+    ):
+        message = ctl.run("delete a --prefix --yes", Exit.INTERRUPTED).stderr
+    assert f"interrupted; {progress}" in message
+
+
 @pytest.mark.parametrize("line", ["user add app --role reader", "role assign reader app"])
 def test_failure_after_creating_a_user_is_a_partial_success(ctl: Ctl, line: str) -> None:
     error = Unavailable(Code.NO_LEADER, "no leader")

@@ -2,10 +2,12 @@
 
 import time
 from collections.abc import Iterator
+from typing import Any
 from unittest.mock import patch
 
 import pytest
 
+from dkv.client import Client
 from dkv.client._history.cuts import format_time
 from dkv.testing import MemoryCluster
 from dkv_cli.exit_codes import Exit
@@ -97,6 +99,22 @@ def test_revert_says_beforehand_what_may_surprise(ctl: Ctl) -> None:
     assert "not atomic" in result.stdout
     assert "not atomic" in result.stderr
     assert f"`dkvctl revert --prefix c/. {good} " in result.stderr
+
+
+def test_interrupted_revert_says_how_far_it_came(ctl: Ctl) -> None:
+    for key in ("d/x", "d/y", "d/z"):
+        good = ctl.kv.put(key, "x" * 800_000).mod_revision
+    ctl.kv.delete_prefix("d/")
+    try_call = Client._try_call
+
+    def interrupt_after_a_write(kv: Client, *args: Any) -> object:
+        if ctl.kv.count("d/"):
+            raise KeyboardInterrupt
+        return try_call(kv, *args)
+
+    with patch.object(Client, "_try_call", interrupt_after_a_write):
+        message = ctl.run(f"revert --prefix d/ {good}", Exit.INTERRUPTED).stderr
+    assert "interrupted; reverted at least 1 of 3 keys" in message
 
 
 def test_compacted_history_is_never_passed_off_as_complete(ctl: Ctl) -> None:
