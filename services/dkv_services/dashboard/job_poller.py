@@ -1,4 +1,4 @@
-"""Poll the queues and schedules while a browser shows the Jobs view.
+"""Poll the queues and schedules while a browser shows the Work view.
 
 The work per poll is bounded: one step of the search for names (`name_search`), and the status of
 the queues and schedules that were read longest ago.

@@ -1,4 +1,4 @@
-"""Turn the status of a queue or a schedule into rows of the Jobs view. They have no job's value."""
+"""Turn the status of a queue or a schedule into rows of the Work view. They have no job's value."""
 
 from collections.abc import Callable
 from datetime import datetime

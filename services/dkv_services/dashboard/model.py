@@ -163,7 +163,7 @@ class ClusterModel:
         nodes: The nodes by client address.
         version: Incremented whenever a node changes.
         open_streams: The number of event streams, one per browser tab.
-        jobs_streams: How many of them show the Jobs view.
+        jobs_streams: How many of them show the Work view.
         is_log_loaded: Whether `recent_log` has caught up with the cluster at least once.
         access: The cluster's access control rules, prepared for display.
         samples: The latest plot samples, oldest first.

@@ -1,4 +1,4 @@
-"""Queues and schedules for the Jobs view to show."""
+"""Queues and schedules for the Work view to show."""
 
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta

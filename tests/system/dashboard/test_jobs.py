@@ -1,4 +1,4 @@
-"""The Jobs view, in a real browser."""
+"""The Work view, in a real browser."""
 
 import re
 from collections.abc import Iterator
@@ -45,7 +45,7 @@ def page(browser: Browser) -> Iterator[Page]:
 
 def open_jobs(page: Page, dashboard: Dashboard) -> None:
     log_in(page, dashboard.link)
-    page.get_by_role("link", name="Jobs").click()
+    page.get_by_role("link", name="Work").click()
 
 
 def cells(page: Page, table: str, name: str) -> Locator:

@@ -1,4 +1,4 @@
-// The Jobs view: the tables of queues, schedules and their latest failures.
+// The Work view: the tables of queues, schedules and their latest failures.
 
 import { $, setText } from './elements.js'
 import { escapeBytes, formatDateTime, formatDuration, formatNumber } from './format.js'

@@ -1,4 +1,4 @@
-"""What the Jobs view finds, and how much it reads for that."""
+"""What the Work view finds, and how much it reads for that."""
 
 import asyncio
 import json
@@ -238,4 +238,5 @@ def test_advice_names_the_cluster(kv: Client, view) -> None:
     create_sample_jobs(kv)
     viewer = view()
     viewer._poller = JobPoller(viewer.kv, lambda text: text.replace("dkvctl", "dkvctl --context a"))
-    assert "`dkvctl --context a queue list" in viewer.poll()["queues"][0]["problems"][0]
+    row = viewer.poll()["queues"][0]
+    assert f"`dkvctl --context a queue list {row['name']} --dead`" in row["problems"][0]
