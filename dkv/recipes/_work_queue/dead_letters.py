@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from dkv.client import AsyncClient, Do, If, RequestError
-from dkv.recipes._base import TRANSIENT_ERRORS, is_out_of_space, to_bytes
+from dkv.recipes._base import TRANSIENT_ERRORS, is_out_of_space, to_bytes, to_text
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, hash_name
 
 INTERRUPTED = "interrupted"
@@ -36,7 +36,7 @@ class Reason(Struct, frozen=True):
         error: The name of the exception's type, `INTERRUPTED`, `RETRY_CALLED` or `FAIL_CALLED`.
         location: The file, line and function that raised the exception, outside libraries if
             possible.
-        host: The worker's host name and process id. It is not known for an interruption.
+        host: The worker's host name and process id. It is empty if that is not known.
         time_ms: The Unix time at which the job became a dead letter, or 0 for a retry.
     """
 
@@ -71,6 +71,19 @@ async def read_last_reason(kv: AsyncClient, job: JobKeys) -> Reason | None:
         if item and item.value and item.value.startswith(b'{"attempt":%d,' % job.earlier_failures):
             return parse_reason(item.value)
     return None
+
+
+async def read_crash_reason(kv: AsyncClient, job: JobKeys, revision: int) -> Reason:
+    """Describe the last crash of a job that was claimed again at a revision.
+
+    The worker has counted that crash in advance, when the claim's key still had its name. The host
+    stays empty if that version has left the history.
+    """
+    with suppress(RequestError):
+        count = await kv.get(job.attempts, revision=revision)
+        if count and (claim := await kv.get(job.claim, revision=count.mod_revision)):
+            return Reason(INTERRUPTED, host=_printable(to_text(claim.value or b"")))
+    return Reason(INTERRUPTED)
 
 
 async def move_with_reason(

@@ -192,6 +192,7 @@ def check_job_that_kills_its_workers_is_given_up(seed: int) -> None:
         job = scene.run(scene.queue.get(job_id))
         assert job
         assert (job.state, job.attempts, job.error) == ("dead", 1, "interrupted")
+        assert job.host == "operator"
 
 
 def check_postponed_job_keeps_its_attempts(seed: int) -> None:

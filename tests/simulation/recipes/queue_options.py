@@ -282,6 +282,19 @@ def check_reason_tells_how_the_last_attempt_ended(seed: int) -> None:
             assert scene.count() == 0
 
 
+def check_dead_letter_names_the_worker_that_has_died(seed: int) -> None:
+    """That is the last one to run the job, and not the one that makes the letter."""
+    with create_scene(seed, max_attempts=1) as scene:
+        job_id = scene.put("job")
+        for host in ("first", "second", "last"):
+            process = scene.start_process(host)
+            job = process.run(scene.open_queue(process).claim())
+            process.run(job._claim.revoke())
+        assert scene.drain() == []
+        reason = _read_reason(scene, job_id)
+        assert (reason["error"], reason["host"]) == ("interrupted", "last")
+
+
 def check_longest_names_take_every_kind_of_job(seed: int) -> None:
     """The longest key is that of an interrupted, delayed and unique letter in a custom queue."""
     name, dead_name = LONGEST_NAME.ljust(4_000, "q"), "d" * 4_000

@@ -336,9 +336,10 @@ class Claim:
     async def _give_up(self) -> None:
         """Move a job that has no attempts left to the dead-letter queue, without running it."""
         self._has_no_run = True
-        reason: Reason | None = Reason(dead_letters.INTERRUPTED)
         if not self.crashes:  # An earlier move was rejected.
             reason = await dead_letters.read_last_reason(self._kv, self.keys)
+        else:
+            reason = await dead_letters.read_crash_reason(self._kv, self.keys, self.revision)
         await self._move_to_dead_letters(self.failures, reason)
 
     async def _count_in_advance(self) -> None:
