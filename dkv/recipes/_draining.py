@@ -2,6 +2,13 @@
 
 Work that is cut off is lost or repeated, and only the application knows how long it may take. So by
 default, the wait has no limit but the supervisor's SIGKILL, and the log says what it is for.
+
+Leaving a `with` block normally is no second `close`, because a signal handler often causes both.
+
+The job of a thread that was told to stop is not released, or it would run twice at once. Nor is
+that thread awaited: one hung handler would keep a process, or a test, from ending. Closing the
+client and the interpreter's exit do not wait either. They are the last resort of a program or a
+fixture, and must not hang on a job.
 """
 
 import asyncio

@@ -1,4 +1,14 @@
-"""Hands the leadership to a healthier voter when the leader is low on space, stalled or slow."""
+"""Hands the leadership to a healthier voter when the leader is low on space, stalled or slow.
+
+If no member can store entries, a stalled leader stays, because no election could help. Leases do
+not expire meanwhile. The target's disk may be slow too, so one that responds to heartbeats gets 3
+seconds more than the election timeout. If its disk has only just hung, writes pause for that long.
+
+A slow leader hands over only if its log stays half a sync behind the commits for eight syncs on
+end. That takes a majority that syncs two to six times as fast, and a steady load. One that catches
+up between writes stays. Handing over as soon as the log lags by 3 seconds would also depose a
+leader whose syncs take the supported 600 ms.
+"""
 
 from dkv._limits import MS
 from dkv_actors.core.health import stall_problem

@@ -18,6 +18,21 @@ survive this, so configuration changes are the only entries that the log actor i
 
 If Raft sent the durable messages itself, each of its code paths would have to remember to wait for
 the disk, and the extra step would delay every write.
+
+Whatever runs on the log's thread delays every write that arrives meanwhile, so a few extra syncs a
+second decide the 99th percentile. The rest of the housekeeping keeps out of the way too:
+
+- The watermark's own thread advances its index, and runs a health check's test of the disk. A new
+  term or vote waits for that thread. If it hangs, the node goes on storing entries, and the
+  watchdog reports the log as stalled. If its write fails, this actor's next turn stops the node.
+- Trimming the log shares the sync of any entries in its batch, and normally takes at least 256
+  entries at once.
+- A checkpoint, at three syncs, comes once in about 1,000 small commits, or sooner in a pause.
+  Another thread would need a second connection, which can corrupt the database before SQLite
+  3.51.3.
+
+Overlapping the log's own syncs would move durability from SQLite into dkv's code, for no reliable
+gain in the 99th percentile.
 """
 
 from collections import deque

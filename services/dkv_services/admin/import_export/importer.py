@@ -8,6 +8,11 @@ written. Only if that fails does a read-only transaction find out which of them 
 
 The jobs of work queues are set aside, and appended to their queues last (see `queue_importer`).
 The keys of schedules replace nothing (see `schedule_source`).
+
+A batch is sent again without the keys to skip, so a key that keeps changing cannot hold it up. A
+put with `expected` would have to read the old value first, and a transaction for each key, even a
+nested one, is expensive on every replica. The price is that the keys of a batch can pass the quota
+together, by up to 256 KiB.
 """
 
 import asyncio

@@ -7,6 +7,11 @@ All requests run as the caller, who only needs write permission for NAME/.
 A call may wait for a long time, so it must stay within its user's limits. Values that it keeps are
 charged to the call's account, and `call.limiter` bounds the user's concurrent requests to the
 node.
+
+A free lock takes one request: the transaction that creates a contender's key also tests whether the
+prefix was empty. Below feature level 7, the caller always reads the queue. The node's index of
+locks would not do for that test. It omits keys that are not named after a lease, and etcd queues
+those too.
 """
 
 import asyncio
