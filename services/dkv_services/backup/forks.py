@@ -1,4 +1,8 @@
-"""Report and resolve forks. `lineage.py` explains how they are found."""
+"""Report and resolve forks. `lineage.py` explains how they are found.
+
+An agent reports a fork if the repository has objects outside its own cluster's history. If
+production has neither changed nor restarted since it was copied, only its agent notices.
+"""
 
 from collections.abc import Iterable
 

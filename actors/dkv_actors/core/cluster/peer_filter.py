@@ -421,6 +421,7 @@ class PeerFilter:
         """Count a report that this node was removed, and exit once a majority agrees.
 
         A node that was offline during its removal is unlikely to ever receive that log entry.
+        If most of its former peers have left too, it never exits, and keeps reporting no leader.
         """
         raft = self._raft
         config = self._committed_config

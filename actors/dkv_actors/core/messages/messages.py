@@ -906,7 +906,7 @@ Reason = Literal[
     "etcd",  # an event at the etcd port, such as its start, its exit or a security warning
     "evicted",  # the cluster no longer accepts this node's data, so the node restarts to rejoin
     "fatal",  # the process exited; in text logs, this line starts with `dkv:` instead
-    "feature_level",  # the level rose: new features are enabled, and older versions are rejected
+    "feature_level",  # the level rose, so nodes that lack its features are rejected
     "feature_level_capped",  # --feature-level-max caps the level, or was set after it rose
     "file_corrupt",  # a nonessential file was corrupt and has been renamed
     "input_backlog",  # a connection was closed because its backlog of unread input was too large

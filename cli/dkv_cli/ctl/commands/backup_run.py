@@ -42,7 +42,8 @@ from dkv_services.formatting.text import format_count
     show_default=True,
     envvar="DKV_BACKUP_SNAPSHOT_INTERVAL",
     show_envvar=True,
-    help="How often to take a base snapshot, if anything has changed.",
+    help="How often to take a base snapshot, if anything has changed. A shorter interval makes "
+    "restores faster.",
 )
 @click.option(
     "--retention",

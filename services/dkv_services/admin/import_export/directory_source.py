@@ -2,6 +2,9 @@
 
 A file's relative path is its key, and its content is the value. Whatever must not become a key is
 reported with its cure. The caller decides whether to go on without it.
+
+An export or a snapshot is recognised after gzip too. A schedule's record is any JSON that parses as
+one, with `schedule`, `since` and `next_due`.
 """
 
 import re

@@ -3,6 +3,14 @@
 git converts files on their way to the disk. What the repository's .gitattributes ask for is the
 same in every clone, and is kept. What one machine adds, such as `core.autocrlf`, is undone.
 No filter is run, so a file that one has changed is taken as it is.
+
+A file is unusable if its clean content cannot be known:
+
+- It has changed, but is marked `skip-worktree` or `assume-unchanged`.
+- It is a symlink that was checked out as a plain file.
+- It is as git stores it, and its filter has "crypt" in its name and is not set up.
+- Its `working-tree-encoding` depends on the machine.
+- It has a filter or an encoding, and its line ends depend on the machine.
 """
 
 import os

@@ -14,6 +14,7 @@ source. Its range contains the ids of the others, so a job outside it is certain
 
 A refusal overrides all tallies: the job is new to every source that has it, until one adds it.
 Refusals have their own prefix, because a condition on the progress keys can cover only 4,096 keys.
+That is also how many sources one queue can have, until its progress keys are deleted.
 """
 
 from collections.abc import Iterable, Iterator, Set

@@ -13,7 +13,7 @@ a different version shows that the watch must be authorized again.
 
 jetcd resumes a watch from the header of any `created` response or progress notification, and a
 stream can break after any response. So no such header that a Java client gets is ahead of an event
-that it has yet to get.
+that it has yet to get. As on etcd, jetcd calls a watch's `onError` even when it will resume.
 """
 
 import asyncio
