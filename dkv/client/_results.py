@@ -9,7 +9,7 @@ All results follow the same rules, which docs/python.md promises:
 
 import json
 from collections.abc import AsyncIterator, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Self, TypeVar
 
 from msgspec import Struct
 
@@ -95,6 +95,9 @@ class _ItemPair(NamedTuple):
 class Difference(_ItemPair):
     """Two states of one key. It will always be the pair `old, new`, so you can unpack it.
 
+    It equals the plain tuple `(old, new)`. Two differences are equal only if their `author` and
+    `timestamp_ms` match too.
+
     Attributes:
         old: The item at the first revision, or None if the key did not exist. In a `ChangePlan`,
             the current item.
@@ -108,6 +111,14 @@ class Difference(_ItemPair):
     author: str = ""
     timestamp_ms: int = 0
 
+    def __new__(
+        cls, old: Item | None, new: Item | None, author: str = "", timestamp_ms: int = 0
+    ) -> Self:
+        self = tuple.__new__(cls, (old, new))
+        # A subclass of tuple cannot have slots.
+        vars(self).update(author=author, timestamp_ms=timestamp_ms)
+        return self
+
     @property
     def key(self) -> bytes:
         """The key."""
@@ -115,16 +126,40 @@ class Difference(_ItemPair):
         assert item is not None
         return item.key
 
+    def _all_fields(self) -> dict[str, Any]:
+        return self._asdict() | {"author": self.author, "timestamp_ms": self.timestamp_ms}
+
+    def _replace(self, /, **changes: Any) -> Self:  # type: ignore[override]
+        return type(self)(**self._all_fields() | changes)
+
+    __replace__ = _replace  # type: ignore[assignment]
+
+    def __setattr__(self, name: str, value: object) -> NoReturn:
+        raise AttributeError("immutable type: 'Difference'")
+
+    def __delattr__(self, name: str) -> NoReturn:
+        raise AttributeError("immutable type: 'Difference'")
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, Difference):
+            return self._all_fields() == other._all_fields()
+        return super().__eq__(other)
+
+    __ne__ = object.__ne__  # That of a tuple does not call `__eq__`.
+    __hash__ = tuple.__hash__
+
+    def __repr__(self) -> str:
+        fields = ", ".join(f"{name}={value!r}" for name, value in self._all_fields().items())
+        return f"Difference({fields})"
+
 
 def to_difference(
     old: Item | None, new: Item | None, last: "Item | Event | Difference | None"
 ) -> Difference:
     """Build a difference that has the author and time of the change `last`, if that is known."""
-    difference = Difference(old, new)
-    if last is not None:
-        difference.author = last.author
-        difference.timestamp_ms = last.timestamp_ms
-    return difference
+    if last is None:
+        return Difference(old, new)
+    return Difference(old, new, last.author, last.timestamp_ms)
 
 
 class HistoryCut(Struct, frozen=True, gc=False):
@@ -149,7 +184,7 @@ class HistoryStart(Struct, frozen=True, gc=False):
     Attributes:
         store_revision: The oldest revision at which all its keys can be read, or 0 for any.
         timestamp_ms: A time from which they can all be read, in Unix milliseconds. It is 0 if the
-            node is older than dkv 2.0, or the revision comes from etcd.
+            revision comes from etcd.
         cuts: If the keys do not all share that start, those that have lost something, in order.
     """
 

@@ -1,8 +1,10 @@
 """The rules that all results follow: their names, their truth, and how they can grow."""
 
 import asyncio
+import copy
 import gc
 import inspect
+import pickle
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -35,6 +37,37 @@ def test_only_the_true_pair_is_a_tuple() -> None:
     tuples = [cls for cls in EXPORTS if inspect.isclass(cls) and issubclass(cls, tuple)]
     assert tuples == [dkv.Difference]
     assert dkv.Difference._fields == ("old", "new")
+
+
+@pytest.mark.parametrize("name", ["old", "new", "key", "author", "timestamp_ms", "misspelt"])
+def test_difference_is_frozen(kv: Client, name: str) -> None:
+    kv.put("c/a", "1")
+    (difference,) = kv.diff("c/", 1)
+    with pytest.raises(AttributeError):
+        setattr(difference, name, 1)
+    with pytest.raises(AttributeError):
+        delattr(difference, name)
+
+
+def test_author_and_time_are_part_of_a_difference(kv: Client) -> None:
+    kv.put("c/a", "1")
+    kv.delete("c/a")
+    (difference,) = kv.diff("c/", 2)
+    old, new = difference
+    assert difference.author
+    assert f"author={difference.author!r}" in repr(difference)
+    for same in (
+        (old, new),
+        difference._replace(new=None),
+        copy.deepcopy(difference),
+        pickle.loads(pickle.dumps(difference)),
+    ):
+        assert (difference == same, difference != same) == (True, False)
+        assert hash(difference) == hash(same)
+    assert difference._replace(new=old).author == difference.author
+    for change in ({"author": "other"}, {"timestamp_ms": 1}, {"new": old}):
+        other = difference._replace(**change)
+        assert (difference == other, difference != other) == (False, True)
 
 
 def test_results_are_frozen() -> None:
