@@ -82,7 +82,7 @@ class Record(Struct, frozen=True, omit_defaults=True):
         previous_failure: The latest attempt before `latest_attempt` that has failed or was
             interrupted, unless one has succeeded since.
         triggered_run: The latest attempt of a triggered run. In `last_run`, it would move the due
-            times. A replica before 2.0.0 drops it, and the next field.
+            times.
         triggered_last: Whether `triggered_run` was claimed after `last_run`.
     """
 

@@ -2,7 +2,7 @@
 
 from typing import Any, NamedTuple
 
-from dkv._errors import Code, Compacted, request_error
+from dkv._errors import Code, request_error
 from dkv._protocol import ops
 from dkv._protocol.ranges import KeyRange
 from dkv._protocol.results import HistoryResult
@@ -11,7 +11,7 @@ from dkv.client._engine.calls import CallSpec
 from dkv.client._engine.grouping import CallResult
 from dkv.client._history.cuts import EMPTY_REVISION, compacted_error, summarize
 from dkv.client._history.scan import read_floors
-from dkv.client._procedure import Procedure, call, call_all
+from dkv.client._procedure import Procedure, call_all
 from dkv.client._results import HistoryStart
 
 # A busy cluster compacts all the time, so a read of the oldest changes may lose the race with it.
@@ -55,7 +55,8 @@ def read_bounds(keys: KeyRange, consistency: str = calls.LINEARIZABLE) -> Proced
     *_page, (result, revision) = yield from call_all(requests)
     oldest = result.compact_revision
     if oldest is None:
-        oldest = yield from _find_oldest_by_watching(keys)
+        message = "the node is too old to tell where the history begins; upgrade the cluster"
+        raise request_error(Code.UNSUPPORTED, message, "no")
     is_compacted = oldest > EMPTY_REVISION
     return HistoryBounds(
         HistoryStart(oldest, result.compact_timestamp_ms) if is_compacted else HistoryStart(0, 0),
@@ -80,13 +81,3 @@ def last_change(key: bytes, consistency: str) -> CallSpec[tuple[HistoryResult, i
 
     op = ops.History(key, limit=1, serializable=calls.serializable_flag(consistency))
     return CallSpec(calls.encode(op), parse)
-
-
-def _find_oldest_by_watching(keys: KeyRange) -> Procedure[int]:
-    """Ask a node before dkv 2.0, which names the revision only when it rejects a watch."""
-    op = ops.Watch(keys.start, keys.end, revision=EMPTY_REVISION, limit=1, lazy=True)
-    try:
-        yield from call(CallSpec(op.to_wire(), calls.raw_result))
-    except Compacted as error:
-        return error.oldest_revision
-    return 0

@@ -75,8 +75,7 @@ def _to_unix_ms(time: datetime) -> int:
 def _unproved_error(timestamp_ms: int, start: HistoryStart) -> Compacted:
     message = (
         f"cannot tell which revision was current at {format_time(timestamp_ms)}, because the times "
-        "of the oldest changes are unknown (they come from etcd, or the node is older than dkv "
-        "2.0); give a revision"
+        "of the oldest changes are unknown (they come from etcd); give a revision"
     )
     if start:
         message += f". Also, {describe_start(start)}"

@@ -263,7 +263,7 @@ class AsyncScheduleControl:
         count_holders = Do.list(self._prefix + RUN_LOCK + b"/", keys_only=True, limit=1)
         outcome = await self._kv.txn([is_open], [Do.delete(key), count_holders], [Do.get(key)])
         if outcome:
-            cause = "check that a replica is up, and has dkv 2.0.0 or later"
+            cause = "check that a replica is up"
             if outcome.results[-1].items:
                 cause = "another run is in progress, so allow more time"
             raise RunNotStarted(

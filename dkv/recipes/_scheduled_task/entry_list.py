@@ -30,7 +30,7 @@ from dkv.recipes._scheduled_task.task import Presence
 _KEY_SUFFIX = ".beat-entries"
 # For how long a difference between the beats' entries is put down to a deployment.
 _DEPLOYMENT_S = 3_600.0
-# A beat that was killed, or one from before 2.0.0, has written nothing when it stopped.
+# A beat that was killed has written nothing when it stopped.
 _REFRESH_INTERVAL_S = 3_600.0
 # A task whose record is damaged never starts, and must not keep the others out of the list.
 _TASK_START_TIMEOUT_S = 60.0

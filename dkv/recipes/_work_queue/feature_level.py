@@ -1,6 +1,7 @@
 """Makes a request fail, with its cause, on a cluster whose level is too low for today's queue.
 
-Such a cluster may still go back to dkv 1.4, whose workers would never see a delayed job.
+A data directory from before dkv 2.0 starts at level 6, and a cluster may be held there. That level
+has no `take`, and its stored data, including its backups, has only the first lane.
 """
 
 from collections.abc import Iterator
@@ -17,7 +18,7 @@ def require_level(readable_key: bytes) -> Compare:
 
 @contextmanager
 def explain_level(action: str) -> Iterator[None]:
-    """Give that rejection a message that does not depend on the node's version.
+    """Give that rejection a message that says what was tried, and what holds the level.
 
     Args:
         action: What was tried, to complete the sentence "cannot ...".

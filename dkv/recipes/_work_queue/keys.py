@@ -1,6 +1,7 @@
 """The keys of a work queue.
 
-A job's value is in one of three *lanes*. Workers before dkv 2.0 know only the first.
+A job's value is in one of three *lanes*. Data from before dkv 2.0 has only the first, which
+also holds its retries.
 
     NAME/.jobs/POSITION       a plain job, or a dead letter in its dead-letter queue
     NAME/.queued/POSITION     a unique job, or a retry without a delay; merged with the first lane
@@ -44,7 +45,7 @@ from hashlib import sha256
 from dkv.client import Code, Invalid
 from dkv.recipes._base import Key, name_prefix, to_bytes, to_text
 
-# Before dkv 2.0, a retry waited under a claim with this value, which no worker holds.
+# In data from before dkv 2.0, a retry waits under a claim with this value, which no worker holds.
 WAITING_CLAIM = b"waiting for a retry"
 _RETRY_SEPARATOR = b"-retry-"
 _DEAD_LETTERS_SUFFIX = "/dead-letters"
@@ -117,8 +118,8 @@ class QueueKeys:
         self.pause = prefix + b".pause"
         self.idle_lock = prefix + b".idle"
         self.serving = prefix + b".serving"
-        # The folders whose leased keys show a worker. Those before dkv 2.0 wait in the last.
-        self.worker_folders = (self.idle_lock, self.serving, prefix + b".workers")
+        # The folders whose leased keys show a worker.
+        self.worker_folders = (self.idle_lock, self.serving)
 
     @property
     def default_dead_letter_name(self) -> str:

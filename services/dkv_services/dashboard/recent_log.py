@@ -16,8 +16,6 @@ MAX_COMMANDS = 50_000
 MAX_BYTES = 32 * 1024 * 1024  # The total size of the keys, ranges and author names.
 _RANGE_OVERHEAD_BYTES = 128
 _MAX_PENDING_TIMINGS = 4_096
-# These operations change keys even if their command has no key.
-_MULTI_KEY_OPERATIONS = ("lease revoke", "delete range", "copy")
 
 
 class CommandView(NamedTuple):
@@ -46,7 +44,7 @@ class CommandView(NamedTuple):
     @property
     def changes_keys(self) -> bool:
         """Whether the command may put or delete keys."""
-        return self.key is not None or bool(self.ranges) or self.op in _MULTI_KEY_OPERATIONS
+        return self.key is not None or bool(self.ranges) or self.op == "lease revoke"
 
     @property
     def size_bytes(self) -> int:

@@ -340,10 +340,4 @@ QUEUE_OPTIONS = (
         queue_options.check_jobs_of_1_4_keep_their_ids_and_failures,
         (Edit(Claim, "__init__", "(None, _INTERRUPTED_ONCE)", "(None,)"),),
     ),
-    Mutant(
-        "worker_waits_behind_one_of_1_4",
-        "New workers share the idle lock of old ones, which never see a delayed job.",
-        queue_options.check_layout_is_shared_with_workers_of_1_4,
-        (Edit(idle, "take_in_turn", "keys.idle_lock", "keys.all + b'workers'"),),
-    ),
 )

@@ -103,7 +103,7 @@ TAKE = (
     ),
     Mutant(
         "level_6_stores_the_kind_of_a_lease",
-        "A restore leaves a flag in a lease that dkv 1.4 would ignore.",
+        "A restore leaves a flag in a lease that level 6 ignores.",
         test_kept_keys.test_restore_at_level_6_makes_the_lease_ordinary,
         (Edit(State, "set_feature_level", "self.leases.make_ordinary()", "pass"),),
     ),

@@ -239,7 +239,7 @@ def test_all_but_pause_works_at_feature_level_6():
     with create_scene(1, level=6) as scene:
         waiting = scene.put("x")
         put_all(scene, [f"q/dead-letters/.jobs/{OLD_LETTER}"])
-        scene.run(scene.kv.put("idle/.workers/1", "", ttl=600))
+        scene.run(scene.kv.put("idle/.idle/1", "", ttl=600))
         found = scene.run(AsyncWorkQueue.find(scene.kv))
         assert [status.name for status in found] == ["idle", "q"]
         assert problems(scene) == ["dead"]

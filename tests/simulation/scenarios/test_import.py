@@ -334,7 +334,7 @@ def test_source_that_breaks_off_adds_no_jobs(app: ClientProcess) -> None:
 
 
 def test_level_6_gets_plain_jobs_and_the_others_after_the_upgrade() -> None:
-    world = create_world(1, *[Release(6, "1.4.0")] * 3)
+    world = create_world(1, *[Release(6, "2.0.0")] * 3)
     world.serve()
     others = [
         KeyValue(QUEUE.delayed + b"19999999999-0000000000000001-001-0123456789ab", b""),

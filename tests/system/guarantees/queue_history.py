@@ -42,26 +42,12 @@ class QueueHistory:
         jobs: The jobs, by number.
         attempts: The attempts, by their job's number and their token.
         cancelled_s: When `cancel` returned True, by the job's number.
-        versions: The dkv version of each worker that has started.
-        refused: The workers that have failed to start because of the feature level.
     """
 
     def __init__(self) -> None:
         self.jobs: dict[int, AddedJob] = {}
         self.attempts: dict[int, dict[int, Attempt]] = defaultdict(dict)
         self.cancelled_s: dict[int, float] = {}
-        self.versions: dict[str, str] = {}
-        self.refused: set[str] = set()
-
-    def on_ready(self, worker: str, version: str) -> None:
-        self.versions[worker] = version
-
-    def on_refused(self, worker: str) -> None:
-        self.refused.add(worker)
-
-    def on_put(self, value: str, job_id: str) -> None:
-        kind, number = value.split()
-        self.jobs[int(number)] = AddedJob(kind, job_id)
 
     def on_start(
         self,
@@ -79,13 +65,6 @@ class QueueHistory:
     def on_end(self, number: int, token: int, end_s: float) -> None:
         attempt = self.attempts[number][token]
         attempt.end_s = min(attempt.end_s, end_s)
-
-    def list_attempts(self) -> list[tuple[AddedJob, Attempt]]:
-        return [
-            (self.jobs[number], attempt)
-            for number, attempts in self.attempts.items()
-            for attempt in attempts.values()
-        ]
 
     def verify(self, kv: Client) -> str:
         """Check the history against the data of a drained queue, and return a summary."""
@@ -109,7 +88,7 @@ class QueueHistory:
         keys = {item.key.decode() for item in kv.list(f"{QUEUE}/", keys_only=True)}
         assert not {key for key in keys - reasons if not key.startswith(DEAD_LETTERS)}, "keys leak"
 
-        attempts = [attempt for _job, attempt in self.list_attempts()]
+        attempts = [attempt for each in self.attempts.values() for attempt in each.values()]
         interruptions = sum(attempt.was_interrupted for attempt in attempts)
         assert interruptions, "no kill has hit a running job"
         return (

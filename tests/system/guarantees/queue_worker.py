@@ -1,4 +1,4 @@
-"""A worker that books jobs and reports its attempts, or a producer. Both run on dkv 1.4.0 too.
+"""A worker that books jobs and reports its attempts.
 
 A job's value is its kind and its number. Booking adds 1 to the key `BOOKED` + number.
 """
@@ -12,8 +12,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from dkv._release import CURRENT_RELEASE
-from dkv.client import AsyncClient, Client, Code, Do, Invalid
+from dkv.client import AsyncClient, Client, Do
 from dkv.recipes import AsyncJob, AsyncWorkQueue, Job, WorkQueue
 from tests.system.guarantees.client_pool import WAIT_TIMEOUT_S, read_arguments, report
 
@@ -68,7 +67,6 @@ def _work(name: str, options: dict[str, Any]) -> None:
     with Client(**options) as kv:
         queue = WorkQueue(kv, QUEUE, **_QUEUE_OPTIONS)
         with queue.worker(partial(_handle, name), concurrency=_CONCURRENCY) as worker:
-            report("on_ready", name, CURRENT_RELEASE.version)
             while worker.running:
                 time.sleep(_POLL_INTERVAL_S)
 
@@ -77,37 +75,18 @@ async def _work_async(name: str, options: dict[str, Any]) -> None:
     async with AsyncClient(**options) as kv:
         queue = AsyncWorkQueue(kv, QUEUE, **_QUEUE_OPTIONS)
         async with queue.worker(partial(_handle_async, name), concurrency=_CONCURRENCY) as worker:
-            report("on_ready", name, CURRENT_RELEASE.version)
             while worker.running:
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
 
-def _produce(options: dict[str, Any], values: list[str]) -> None:
-    with Client(**options) as kv:
-        queue = WorkQueue(kv, QUEUE)
-        for value in values:
-            report("on_put", value, queue.put(value))
-
-
 def main() -> None:
-    """Put the task's values if it is a list. Otherwise it says whether the worker is async."""
-    name, options, task = read_arguments()
+    """Run a worker until the process is killed."""
+    name, options, is_async = read_arguments()
     options["timeout"] = WAIT_TIMEOUT_S
     # The test treats any output as a crash, and failing jobs are expected.
     logging.getLogger("dkv").setLevel(logging.CRITICAL)
-    if isinstance(task, list):
-        _produce(options, task)
-        return
-    while True:  # Start again until the feature level suffices, as a supervisor would.
-        try:
-            asyncio.run(_work_async(name, options)) if task else _work(name, options)
-        except Invalid as error:
-            if error.code is not Code.UNSUPPORTED:
-                raise
-            report("on_refused", name)
-            time.sleep(_POLL_INTERVAL_S)
-        else:
-            sys.exit("the worker has stopped")
+    asyncio.run(_work_async(name, options)) if is_async else _work(name, options)
+    sys.exit("the worker has stopped")
 
 
 if __name__ == "__main__":

@@ -1,21 +1,16 @@
 """Each job is booked exactly once, cancelled or dead, while workers and nodes are killed."""
 
-import os
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count
-from pathlib import Path
 from random import Random
 
 import pytest
 
-from dkv._release import CURRENT_RELEASE
 from dkv.client import Client, Do
 from dkv.recipes import WorkQueue
-from tests.support.processes import releases
 from tests.support.processes.cluster import Cluster
 from tests.system.guarantees import queue_worker
 from tests.system.guarantees.client_pool import WAIT_TIMEOUT_S, ClientPool
@@ -27,13 +22,11 @@ JOBS_PER_FAULT = 1_000
 _BATCH_JOBS = 40
 _MAX_BACKLOG = 400
 _UNIQUE_NAMES = 200
-# The percentage of each kind of job. `queue_worker` knows how the last four of these fail.
-_PLAIN_KINDS = {"plain": 75, "flaky": 3, "requeued": 2, "poison": 1, "postponed": 0.2}
-_ALL_KINDS = _PLAIN_KINDS | {"delayed": 10, "unique": 6, "delayed-unique": 2, "distant": 0.8}
+# The percentage of each kind of job. `queue_worker` knows how the first line's last four fail.
+_KINDS = {"plain": 75, "flaky": 3, "requeued": 2, "poison": 1, "postponed": 0.2}
+_KINDS |= {"delayed": 10, "unique": 6, "delayed-unique": 2, "distant": 0.8}
 # These wait for an hour, so only `cancel` ends them.
 _ENDLESS_KINDS = ("postponed", "distant")
-# The last release whose workers search for jobs, and know no delayed or unique ones.
-_RELEASE_1_4 = "1d57b9ba0f82104f5d69e7daa51749889f1cf626"
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1_200)]
 
@@ -53,29 +46,22 @@ class Soak:
         self._rng = Random(1)
         self._numbers = count()
         self._ids: set[str] = set()
-        self._workers: dict[str, tuple[Path, bool]] = {}
+        self._workers: dict[str, bool] = {}
         self._worker_numbers = count()
         self._endless: list[int] = []
 
-    def start_workers(self, source: Path) -> set[str]:
-        """Start a blocking and an async worker from a source tree, and return their names."""
-        return {self._start_worker(source, is_async) for is_async in (False, True)}
+    def start_workers(self) -> None:
+        """Start two blocking and two async workers."""
+        for is_async in (False, True) * 2:
+            self._start_worker(is_async)
 
-    def put_from(self, source: Path, job_count: int) -> None:
-        """Add jobs with the client of another source tree."""
-        kinds = self._draw_kinds(_PLAIN_KINDS, job_count)
-        values = [f"{kind} {next(self._numbers)}" for kind in kinds]
-        total = len(self.history.jobs) + job_count
-        self.pool.start("producer", values, launcher=_launcher(source))
-        self.pool.wait_until(lambda: len(self.history.jobs) == total, "the producer is done")
-
-    def feed(self, kinds: dict[str, float], job_count: int) -> None:
+    def feed(self, job_count: int) -> None:
         """Add jobs as fast as the workers start them, and try to cancel a few in any state."""
         history = self.history
         total = len(history.jobs) + job_count
         while missing := total - len(history.jobs):
             self.pool.wait_until(lambda: self._backlog < _MAX_BACKLOG, "the workers make progress")
-            self._put_batch(self._draw_kinds(kinds, min(missing, _BATCH_JOBS)))
+            self._put_batch(self._draw_kinds(min(missing, _BATCH_JOBS)))
             self._cancel(next(reversed(history.jobs)) - self._rng.randrange(2 * _MAX_BACKLOG))
             if self._endless and self._cancel(self._endless[0]):
                 del self._endless[0]
@@ -85,7 +71,7 @@ class Soak:
         cluster = self._cluster
         for number in count():
             missing = JOB_COUNT - len(self.history.jobs)
-            self.feed(_ALL_KINDS, min(missing, JOBS_PER_FAULT))
+            self.feed(min(missing, JOBS_PER_FAULT))
             if missing <= JOBS_PER_FAULT:
                 return
             self.replace_worker()
@@ -100,7 +86,7 @@ class Soak:
         name = next(iter(self._workers))
         self.pool.kill(name)
         self.kills["workers"] += 1
-        self._start_worker(*self._workers.pop(name))
+        self._start_worker(self._workers.pop(name))
 
     def drain(self) -> None:
         """Wait until no job is left, kill the workers, and wait until their leases have expired."""
@@ -127,14 +113,13 @@ class Soak:
         settled = len(history.attempts) + len(history.cancelled_s) + len(self._endless)
         return len(history.jobs) - settled
 
-    def _start_worker(self, source: Path, is_async: bool) -> str:
+    def _start_worker(self, is_async: bool) -> None:
         name = f"worker{next(self._worker_numbers)}"
-        self._workers[name] = source, is_async
-        self.pool.start(name, is_async, launcher=_launcher(source))
-        return name
+        self._workers[name] = is_async
+        self.pool.start(name, is_async)
 
-    def _draw_kinds(self, kinds: dict[str, float], job_count: int) -> list[str]:
-        return self._rng.choices(list(kinds), list(kinds.values()), k=job_count)
+    def _draw_kinds(self, job_count: int) -> list[str]:
+        return self._rng.choices(list(_KINDS), list(_KINDS.values()), k=job_count)
 
     def _put_batch(self, kinds: list[str]) -> None:
         numbers = [next(self._numbers) for _ in kinds]
@@ -166,11 +151,6 @@ class Soak:
         return number in cancelled_s
 
 
-def _launcher(source: Path) -> list[str]:
-    path = f"{releases.python_path_for(source)}:{releases.ROOT}"
-    return ["env", f"PYTHONPATH={path}", sys.executable, "-P", "-m"]
-
-
 @contextmanager
 def soaking(cluster: Cluster) -> Iterator[Soak]:
     """After the block, drain the queue and check all guarantees."""
@@ -186,47 +166,5 @@ def soaking(cluster: Cluster) -> Iterator[Soak]:
 
 def test_every_job_has_one_outcome(cluster: Cluster) -> None:
     with soaking(cluster) as soak:
-        soak.start_workers(releases.ROOT)
-        soak.start_workers(releases.ROOT)
+        soak.start_workers()
         soak.feed_with_faults()
-
-
-def test_old_and_new_workers_share_a_queue_across_an_upgrade(tmp_path: Path) -> None:
-    if not releases.has_commit(_RELEASE_1_4):
-        # The scheduled workflow must not pass without this test.
-        give_up = pytest.fail if os.environ.get("CI") else pytest.skip
-        give_up(f"the git history lacks dkv 1.4.0, commit {_RELEASE_1_4}")
-    old_source = releases.extract_commit(_RELEASE_1_4, tmp_path / "source")
-    with Cluster(tmp_path / "cluster") as cluster:
-        releases.use_source(cluster, old_source)
-        with soaking(cluster.serve()) as soak:
-            history = soak.history
-            soak.start_workers(old_source)
-            soak.put_from(old_source, JOBS_PER_FAULT)
-            soak.replace_worker()
-            new_workers = soak.start_workers(releases.ROOT)
-            soak.pool.wait_until(lambda: new_workers <= history.refused, "new workers are refused")
-
-            releases.use_source(cluster, None)
-            for name in cluster.names:
-                soak.feed(_PLAIN_KINDS, JOBS_PER_FAULT // 2)
-                assert cluster.stop(name) == {name: 0}
-                soak.feed(_PLAIN_KINDS, JOBS_PER_FAULT // 2)
-                assert CURRENT_RELEASE.version not in history.versions.values()
-                cluster.serve(name)
-            soak.pool.wait_until(lambda: new_workers <= set(history.versions), "the level rises")
-            upgraded_s = time.monotonic()
-            soak.feed_with_faults()
-
-    old_workers = {
-        name for name, version in history.versions.items() if version != CURRENT_RELEASE.version
-    }
-    old_kinds: Counter[str] = Counter()
-    new_kinds: Counter[str] = Counter()
-    for job, attempt in history.list_attempts():
-        if attempt.start_s > upgraded_s:
-            (old_kinds if attempt.worker in old_workers else new_kinds)[job.kind] += 1
-    print(f"attempts after the upgrade: {old_kinds.total()} old, {new_kinds.total()} new")
-    assert old_kinds.keys() <= _PLAIN_KINDS.keys(), "an old worker saw a delayed or unique job"
-    assert old_kinds["plain"]
-    assert new_kinds["plain"]

@@ -458,8 +458,8 @@ class State:
         could_keep_keys = self.can_keep_keys
         could_keep_history = self.can_keep_history
         self.validator = Validator(self.limits.requests, level)
-        # A member with dkv 1.4 ignores the flag of a restored lease, and erases it only when it
-        # renews the lease. So all members erase it again before it would have an effect.
+        # Level 6 ignores the flag of a restored lease. A data directory that dkv 1.4 has written
+        # may have lost it or not, so all members erase it again before it would have an effect.
         if could_keep_keys != self.can_keep_keys:
             self.leases.make_ordinary()
         # dkv 2.0 purges a restored long history, keeps its record, and hashes neither.

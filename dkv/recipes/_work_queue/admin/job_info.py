@@ -25,7 +25,7 @@ class JobInfo(Struct, frozen=True):
         attempts: How many attempts have failed, or None if a dead letter does not tell. Crashes
             are included once the job has failed in another way, or is dead.
         time: When it has started, has begun to wait, is due, or has become a dead letter. It is
-            None for a retry that a worker before dkv 2.0 has delayed.
+            None for a delayed retry whose due time is not stored.
         host: The host name and process id of the worker that runs it, or else of the one on which
             it has last failed. It is empty if that is not known.
         error: Why its last attempt has failed: the type of the exception, "interrupted" if its

@@ -96,7 +96,7 @@ class QueueView:
         dead_letter_queues: Every queue that may hold its dead letters, the default first.
         claims: All claims, by position. One without a lease shows an interruption.
         running: Those of running jobs.
-        retrying: Those under which retries from before dkv 2.0 wait.
+        retrying: Those under which retries wait in data from before dkv 2.0.
     """
 
     def __init__(self, kv: AsyncClient, keys: QueueKeys) -> None:

@@ -29,7 +29,8 @@ _POSITION = rb"(?:[0-9a-f]{11,16}(?:-[0-9a-f]{3})?\.\d{1,9}(?:x[a-z2-7]{0,6})?-r
 # What follows "NAME/." in the keys that dkv has written. All others are imported like any key.
 _KEPT_KEY = re.compile(rb"(?:jobs|queued|delayed|attempts)/%b|reasons/%b" % (_POSITION, _ID))
 # Claims and locks belong to the source's workers, and a job reserves its name anew. A lease's id
-# is a random number of 63 bits, so a short one is some other program's key.
+# is a random number of 63 bits, so a short one is some other program's key. Exports from before
+# dkv 2.0 have the idle lock in `workers/`.
 _DROPPED_KEY = re.compile(
     rb"claims/%b|names/[a-z2-7]{16}/[0-9a-f-]{20,32}|(?:idle|workers)/[0-9a-f]{12,16}" % _POSITION
 )

@@ -30,12 +30,6 @@ def kv(cluster: MemoryCluster) -> Client:
     return cluster.client(timeout=30)
 
 
-@pytest.fixture
-def old_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Answer as dkv 1.4 does, without the start of the history."""
-    monkeypatch.setattr(history_read, "HistoryResult", lambda items, token, *_new: (items, token))
-
-
 def state(kv: Client, revision: int) -> dict[bytes, Item]:
     return {item.key: item for item in kv.list("c/", revision=revision, full=True)}
 
@@ -160,8 +154,12 @@ def test_time_before_the_history_is_an_error_also_for_a_limited_client(
         app.revision_at("c/", time_of(kv, "busy", milliseconds=-1))
 
 
-@pytest.mark.usefixtures("old_node")
-def test_older_node_needs_a_change_that_proves_the_time(cluster: MemoryCluster, kv: Client) -> None:
+def test_start_without_a_time_needs_a_change_that_proves_it(
+    cluster: MemoryCluster, kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The revisions from a snapshot of etcd have no times. Level 7 has no floors to ask."""
+    result = history_read.HistoryResult
+    monkeypatch.setattr(history_read, "HistoryResult", lambda *f: result(*f[:3], 0, 7))
     kv.put("c/a", "1")
     assert kv.revision_at("c/", time_of(kv, "c/a", hours=1)) == 2
     kv.put("busy", "")
@@ -173,6 +171,14 @@ def test_older_node_needs_a_change_that_proves_the_time(cluster: MemoryCluster, 
     assert kv.revision_at("c/", time_of(kv, "c/b")) == 4
     with pytest.raises(Compacted, match="cannot tell which revision"):
         kv.revision_at("c/", time_of(kv, "c/b", seconds=-1))
+
+
+def test_node_that_does_not_report_the_start_is_refused(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(history_read, "HistoryResult", lambda items, token, *_: (items, token))
+    with pytest.raises(Invalid, match="too old"):
+        kv.history_start("c/")
 
 
 def test_time_needs_a_zone(kv: Client) -> None:

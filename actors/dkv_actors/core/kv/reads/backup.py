@@ -198,7 +198,7 @@ def _pack_part(
 
 
 def _to_wire(metadata: BackupMetadata | ChangesMetadata) -> dict[str, object]:
-    """Return the metadata's map. At feature level 6, it is that of dkv 1.4."""
+    """Return the metadata's map, without the fields that the cluster's level does not have."""
     fields = asdict(metadata)
     if metadata.feature_level < ops.Take.kind.level:
         del fields["feature_level"], fields["keeping_leases"]
