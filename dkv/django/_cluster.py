@@ -16,8 +16,9 @@ from pathlib import Path
 from dkv._compat.process_identity import ProcessIdentity, current_process
 from dkv._errors import Misconfigured
 from dkv._host.clock import WallClock, memory_cluster_clocks
-from dkv._input.variable_names import CLIENT_SETTINGS, TARGET_SETTINGS, check_spelling
+from dkv._input.variable_names import CLIENT_SETTINGS, check_spelling
 from dkv.client import Client
+from dkv.client._config.access import replace_target_variables
 from dkv.client._config.target import VARIABLES
 from dkv.django._options import ClusterOptions
 
@@ -25,6 +26,8 @@ _PYTEST_PLUGINS = ("dkv.pytest_plugin", "pytest_django.plugin")
 # Django creates a backend for each thread. The clock tells a `MemoryCluster` from an earlier one
 # with the same port. There is no lock, because a fork could inherit it while it is held.
 _clients: dict[tuple[ClusterOptions, WallClock | None], Client] = {}
+# Under test, a process's lock guards its variables and the start of its spare cluster.
+_locks: dict[ProcessIdentity, "threading.RLock"] = {}
 
 
 def connect(connection: ClusterOptions) -> Client:
@@ -83,23 +86,49 @@ def selecting_test_cluster() -> Iterator[None]:
     if not is_under_test():
         yield
         return
-    endpoint = _find_test_endpoint(ClusterOptions())
-    saved = {name: os.environ.pop(name) for name in TARGET_SETTINGS if name in os.environ}
-    os.environ.update({VARIABLES["endpoint"]: endpoint, VARIABLES["insecure"]: "1"})
-    try:
+    with _selection:
         yield
-    finally:
-        for name in TARGET_SETTINGS:
-            os.environ.pop(name, None)
-        os.environ.update(saved)
+
+
+class _TestSelection:
+    """Names the test's cluster in the environment for as long as any thread runs a task.
+
+    Unlike a context variable, the environment also reaches the threads that a task starts.
+    """
+
+    def __init__(self) -> None:
+        self._task_count = 0
+        self._saved: dict[str, str] = {}
+
+    def __enter__(self) -> None:
+        with _get_lock():
+            if not self._task_count:
+                endpoint = _find_test_endpoint(ClusterOptions())
+                variables = {VARIABLES["endpoint"]: endpoint, VARIABLES["insecure"]: "1"}
+                self._saved = replace_target_variables(variables)
+            self._task_count += 1
+
+    def __exit__(self, *_error: object) -> None:
+        with _get_lock():
+            self._task_count -= 1
+            if not self._task_count:
+                replace_target_variables(self._saved)
+
+
+_selection = _TestSelection()
+
+
+def _get_lock() -> "threading.RLock":
+    return _locks.setdefault(current_process(), threading.RLock())
 
 
 def _find_test_endpoint(connection: ClusterOptions) -> str:
     """Return the `MemoryCluster` that a test has selected, or else one that nobody sees."""
-    for endpoint in (*(connection.endpoints or ()), os.environ.get(VARIABLES["endpoint"])):
-        if endpoint is not None and endpoint in memory_cluster_clocks:
-            return endpoint
-    return _start_spare_cluster(current_process())
+    with _get_lock():
+        for endpoint in (*(connection.endpoints or ()), os.environ.get(VARIABLES["endpoint"])):
+            if endpoint is not None and endpoint in memory_cluster_clocks:
+                return endpoint
+        return _start_spare_cluster(current_process())
 
 
 @cache

@@ -46,7 +46,12 @@ class ClusterAccess:
 
     def install(self) -> None:
         """Replace this process's environment variables that select a cluster."""
-        for name in TARGET_SETTINGS:
-            os.environ.pop(name, None)
-        os.environ.update(self._variables)
+        replace_target_variables(self._variables)
         import_copies(self._copies)
+
+
+def replace_target_variables(variables: Mapping[str, str]) -> dict[str, str]:
+    """Set environment variables in place of all that select a cluster, and return the old ones."""
+    old = {name: os.environ.pop(name) for name in TARGET_SETTINGS if name in os.environ}
+    os.environ.update(variables)
+    return old

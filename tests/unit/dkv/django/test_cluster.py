@@ -1,13 +1,16 @@
 """A backend uses only a cluster that is named, and in a test only one in memory."""
 
+import os
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
 
 from dkv import Client, Misconfigured
 from dkv.client._config.contexts import Context
+from dkv.client._config.target import find_for_client
 from dkv.django import _cluster
 from dkv.django._cluster import connect, is_under_test, selecting_test_cluster
 from dkv.django._options import ClusterOptions
@@ -102,6 +105,19 @@ def test_test_without_a_cluster_gets_a_spare_one(
         _cluster._start_spare_cluster.cache_clear()
         for close in closers:
             close()
+
+
+def test_tasks_of_two_threads_overlap(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "argv", ["manage.py", "test"])
+    monkeypatch.setattr(_cluster, "_start_spare_cluster", lambda _process: "127.0.0.1:1")
+    monkeypatch.setenv("DKVCTL_BUNDLE", "production.dkvkey")
+    before = dict(os.environ)
+    with ExitStack() as first, ExitStack() as second:
+        first.enter_context(selecting_test_cluster())
+        second.enter_context(selecting_test_cluster())
+        first.close()
+        assert find_for_client().endpoints == ("127.0.0.1:1",)
+    assert os.environ == before
 
 
 @pytest.mark.parametrize(
