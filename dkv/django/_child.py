@@ -20,7 +20,7 @@ from dkv.django import TaskAborted, _parent, _task_result
 from dkv.django._backend import Default
 from dkv.django._call import TaskCall, encode, parse_call
 from dkv.django._results import TaskEnding
-from dkv.recipes._base import logger, to_exc_info
+from dkv.recipes._base import check_has_run, logger, to_exc_info
 from dkv.recipes._work_queue.dead_letters import INTERRUPTED, Reason, describe_failure
 from dkv.recipes._work_queue.processes.child_job import ProcessJob
 
@@ -28,6 +28,7 @@ _MAX_ENDING_BYTES = 1 * MIB
 # No deployment takes this long, so the task has been removed or renamed.
 _MAX_UNKNOWN_S = 24 * 3_600
 _MAX_IMPORT_S = 300.0
+_IMPORT_FAILED = "import failed"
 _settings: _parent.WorkerSettings | None = None
 
 
@@ -41,7 +42,10 @@ def handle(job: ProcessJob) -> None:
 def on_killed(job: ProcessJob, error: BaseException) -> None:
     """Record the failure of a job whose process has crashed, or has exceeded its time limit."""
     with _as_for_a_request():
-        if attempt := _prepare(job):
+        if job.ask(_parent.WasImporting()) and (call := parse_call(job.value)):
+            # Another import might kill this child too.
+            _postpone(job, call, Reason(f"{_IMPORT_FAILED}: {error}"))
+        elif attempt := _prepare(job):
             attempt.abort(str(error))
 
 
@@ -74,6 +78,7 @@ class _TaskAttempt:
         try:
             task_started.send(type(self._backend), task_result=result)
             value = self._task.call(*context, *result.args, **result.kwargs)
+            check_has_run(self._task.func, value)
         except BaseException as error:
             logger.error("%r failed", job, exc_info=to_exc_info(error))
             job.ask(_parent.Fail(_describe(error), self._max_attempts))
@@ -91,7 +96,8 @@ class _TaskAttempt:
         """End a task whose workers have kept dying, or whose limit has been lowered."""
         self._job.ask(_parent.GiveUp(max_attempts))
         _task_result.record_start(self._result, self._job.attempt - 1, "", None)
-        self._send_failure(TaskAborted(INTERRUPTED if self._job.interrupted else "no attempt left"))
+        cause = INTERRUPTED if self._job.interrupted else _parent.NO_ATTEMPT_LEFT
+        self._send_failure(TaskAborted(cause))
 
     def _finish(self, value: object) -> None:
         """End a task that has returned. Its work is done, so nothing here may let it run again."""
@@ -103,9 +109,8 @@ class _TaskAttempt:
             endings = _encode_endings(ending, value) if keeps_results else []
         except Exception as error:
             logger.error("%r has returned what is not JSON: %s", self._job, error)
-            if keeps_results:
-                ending = replace(ending, error=_task_result.name_error(error))
-                self._job.ask(_parent.Finish([encode(ending)]))
+            ending = replace(ending, error=_task_result.name_error(error))
+            self._job.ask(_parent.Finish([encode(ending)], Reason(_task_result.NOT_JSON)))
             self._send_failure(error)
             return
         # Without a result, the parent acknowledges the job in the write that takes the next one.
@@ -146,23 +151,33 @@ def _prepare(job: ProcessJob) -> _TaskAttempt | None:
     # The first job of a process also imports the task, which is not the task's own time.
     must_import = call.task.rpartition(".")[0] not in sys.modules
     job.announce(call.task, _MAX_IMPORT_S if must_import else None)
-    task = None
     loading_since = monotonic_s()
+    if must_import:
+        job.ask(_parent.SetImporting(True))
     try:
         task = task_backends[settings.alias].load_task(call, job.queue)
-    except (Exception, SystemExit) as error:
+    except BaseException as error:
         logger.error("cannot load the task of %r", job, exc_info=to_exc_info(error))
-    if task is None:
-        waited_s = now_s() - max(call.enqueued_at or 0, call.run_after or 0)
-        reason = Reason("unknown task")
-        is_late = waited_s > _MAX_UNKNOWN_S
-        job.ask(_parent.Fail(reason, 1) if is_late else _parent.Postpone(reason, waited_s))
+        reason = describe_failure(error)
+        _postpone(job, call, replace(reason, error=f"{_IMPORT_FAILED}: {reason.error}"))
         return None
+    if task is None:
+        _postpone(job, call, Reason("unknown task"))
+        return None
+    if must_import:
+        job.ask(_parent.SetImporting(False))
     limit = getattr(task, "time_limit", Default.OF_WORKER)
     if must_import or not isinstance(limit, Default):
         limit = settings.time_limit if isinstance(limit, Default) else limit
         job.announce(time_limit=(limit or math.inf) + monotonic_s() - loading_since)
     return _TaskAttempt(job, task, call)
+
+
+def _postpone(job: ProcessJob, call: TaskCall, reason: Reason) -> None:
+    """Let a job wait for a deployment that can run it, unless that is overdue."""
+    waited_s = now_s() - max(call.enqueued_at or 0, call.run_after or 0)
+    is_late = waited_s > _MAX_UNKNOWN_S
+    job.ask(_parent.Fail(reason, 1) if is_late else _parent.Postpone(reason, waited_s))
 
 
 def _get_settings(job: ProcessJob) -> _parent.WorkerSettings:

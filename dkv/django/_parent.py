@@ -4,6 +4,7 @@ The queues have no limit on attempts. Only a child knows a task's own, and sends
 """
 
 from typing import NamedTuple
+from weakref import WeakSet
 
 from dkv.client import AsyncClient
 from dkv.django._results import ResultWriter
@@ -11,6 +12,7 @@ from dkv.recipes import AsyncJob
 from dkv.recipes._work_queue.dead_letters import Reason
 from dkv.recipes._work_queue.worker.claim import Claim
 
+NO_ATTEMPT_LEFT = "no attempt left"
 # A postponed job has no count of tries to double its delay by, so it waits for a part of its age.
 _DELAY_SHARE = 0.1
 _MIN_DELAY_S = 1.0
@@ -36,10 +38,26 @@ class GetSettings(NamedTuple):
     """Asks for the `WorkerSettings`."""
 
 
+class SetImporting(NamedTuple):
+    """Says that the child starts to import the job's task, or has ended that."""
+
+    is_importing: bool
+
+
+class WasImporting(NamedTuple):
+    """Asks whether the job's last child has died during that import."""
+
+
 class Finish(NamedTuple):
-    """Acknowledges the job, with the first of these encoded `TaskEnding`s that can be stored."""
+    """Acknowledges the job.
+
+    Attributes:
+        endings: Encoded `TaskEnding`s. The first that can be stored is the job's result.
+        failure: For the log, why the task has failed although it has returned.
+    """
 
     endings: list[bytes]
+    failure: Reason | None = None
 
 
 class Fail(NamedTuple):
@@ -73,22 +91,32 @@ class WorkerParent:
     def __init__(self, settings: WorkerSettings, keep_results: float | None) -> None:
         self._settings = settings
         self._results = ResultWriter(keep_results) if keep_results else None
+        self._importing: WeakSet[Claim] = WeakSet()
 
     async def answer(self, kv: AsyncClient, job: AsyncJob, claim: Claim, request: object) -> object:
         """Carry out a request that concerns a child's job."""
         match request:
             case GetSettings():
                 return self._settings
-            case Finish(endings) if self._results:
-                await self._results.acknowledge(kv, job, claim, endings)
-            case Finish():  # The settings have changed since the parent has read them.
-                await job.ack()
+            case SetImporting(True):
+                self._importing.add(claim)
+            case SetImporting(False):
+                self._importing.discard(claim)
+            case WasImporting():
+                return claim in self._importing
+            case Finish(endings, failure):
+                claim.failure = failure
+                if self._results:
+                    await self._results.acknowledge(kv, job, claim, endings)
+                else:
+                    await job.ack()
             case Fail(reason, max_attempts):
                 claim.limit_attempts(max_attempts)
                 claim.record_failure(reason)
                 await job.retry()
             case GiveUp(max_attempts):
                 claim.limit_attempts(max_attempts)
+                claim.failure = Reason(NO_ATTEMPT_LEFT)
                 await claim.start_attempt()
             case Postpone(reason, waited_s):
                 policy = claim.policy

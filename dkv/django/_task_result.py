@@ -15,6 +15,7 @@ from dkv.django._call import TaskCall
 from dkv.django._results import TaskEnding
 from dkv.recipes import JobInfo
 
+NOT_JSON = "the return value is not JSON"
 _ABORTED = "dkv.django.TaskAborted"
 _STATUSES = {
     "waiting": TaskResultStatus.READY,
@@ -82,7 +83,7 @@ def record_ending(result: Any, ending: TaskEnding) -> None:
     """Show a stored result."""
     record_start(result, ending.attempts, ending.worker, ending.started_at)
     if ending.error:
-        error = _restore_error(ending.error, "the return value is not JSON")
+        error = _restore_error(ending.error, NOT_JSON)
         record_failure(result, error, ending.finished_at)
     else:
         record_success(result, ... if ending.is_value_lost else ending.value, ending.finished_at)

@@ -115,7 +115,7 @@ class Attempt:
         """Write the job's line."""
         claim = self.claim
         level, detail = logging.WARNING, ""
-        if claim.is_acknowledged:
+        if claim.is_acknowledged and not claim.failure:
             level, outcome = logging.INFO, "done"
         elif self.outcome:
             outcome = self.outcome

@@ -1,6 +1,7 @@
 """`manage.py dkv_worker`, with real processes and a cluster in memory."""
 
 import json
+import re
 import signal
 import time
 from typing import Any
@@ -150,6 +151,8 @@ def test_task_that_has_returned_never_runs_again(site: Site, keep_results: int |
     ]
     assert site.queue.dead_letters.count() == 0
     wait_until(lambda: "the receiver is upset" in worker.output, "the log has the error")
+    (line,) = re.findall(rf"{results[1].id} .*\), attempt 1: (.*)", worker.output)
+    assert re.fullmatch("failed after .*: the return value is not JSON", line)
     if keep_results:
         assert site.finish(results[1]).errors[0].exception_class is TypeError
         assert site.finish(results[0]).status == "SUCCESSFUL"
@@ -169,6 +172,39 @@ def test_unknown_task_runs_once_it_is_deployed(site: Site) -> None:
     (site.directory / "newer/tasks.py").write_text(f"{source}return context.attempt")
     item = wait_until(lambda: site.kv.get(f"shop/default/.results/{job_id}"), "it has run")
     assert item.json()["ending"]["value"] == 1
+
+
+@pytest.mark.parametrize(
+    ("statement", "error", "location"),
+    [
+        ("os.abort()", "import failed: killed by SIGABRT", ""),
+        ("1 / 0", "import failed: ZeroDivisionError", "broken_tasks.py:3 in <module>"),
+    ],
+)
+def test_task_whose_import_fails_keeps_its_attempts(
+    site: Site, statement: str, error: str, location: str
+) -> None:
+    (site.directory / "broken_tasks.py").write_text(
+        "import os\nfrom django.tasks import task\n"
+        f"os.path.exists('mended') or {statement}\n"
+        "@task\ndef report(): pass"
+    )
+    old_id, job_id = (put(site, "broken_tasks.report", age_s) for age_s in (2 * 86_400, 0))
+    site.start_worker()
+    wait_until(lambda: site.queue.get(job_id).error, "the import fails", timeout_s=90)
+    old, job = map(site.queue.get, (old_id, job_id))
+    assert (old.state, old.error, job.attempts, job.error) == ("dead", error, 0, error)
+    assert job.location.endswith(location)
+    (site.directory / "mended").touch()
+    wait_until(lambda: site.kv.get(f"shop/default/.results/{job_id}"), "it has run", timeout_s=90)
+
+
+def test_task_whose_body_has_not_run_is_a_dead_letter(site: Site) -> None:
+    site.configure(keep_results=None)
+    results = [tasks.generate.enqueue(), tasks.forget_to_await.enqueue()]
+    site.start_worker()
+    site.wait_for("finished", results[-1])
+    assert [job.error for job in site.queue.list("dead")] == ["TypeError"] * 2
 
 
 def test_job_can_name_only_a_task(site: Site) -> None:
@@ -193,8 +229,10 @@ def test_dead_workers_task_runs_again_until_it_has_killed_three(site: Site) -> N
         site.wait_for("started", result, count)
         worker.kill_host()
         site.cluster.advance(31)
-    site.start_worker()
+    worker = site.start_worker()
     assert site.finish(result).errors[0].traceback == "interrupted"
+    line = wait_until(lambda: re.search(r"\), attempt 2: (.*)", worker.output), "the task's line")
+    assert re.fullmatch("failed after .*: no attempt left", line[1])
     assert site.events("started", result) == [["RUNNING", 1, "Backend"]] * 3
     assert site.events("finished", result) == [["FAILED", 1, ["TaskAborted"]]]
 

@@ -76,6 +76,16 @@ def make(kind):
     return {"large": "x" * 2**21, "object": object()}[kind]
 
 
+@task
+def generate():
+    yield
+
+
+@task
+def forget_to_await():
+    return query_async.func()
+
+
 @task(time_limit=None)
 def wait_for(path):
     while not Path(path).exists():
