@@ -91,7 +91,10 @@ class Planner:
         if last := record.running_attempt:
             # Its replica no longer holds the lock, and has recorded no outcome.
             return record.with_outcome(replace(last, outcome="interrupted", finished_at=now))
+        skipped = record.skipped
         record = self._omit_paused_runs(record, controls, now)
+        if record.skipped != skipped:
+            return record  # A record holds one span, which the claim could replace.
         # Requests come first, because a task whose runs overrun always has one that is due.
         claim = RunAttempt(now, 1, host, token, "running", now)
         if last := _released_trigger(record):
@@ -104,18 +107,20 @@ class Planner:
         return self._claim_scheduled_run(record, claim, waited)
 
     def _omit_paused_runs(self, record: Record, controls: Controls, now: datetime) -> Record:
-        """Return the record as it is after the pauses that have ended."""
+        """Return the record after the pauses that have ended, up to the first that skips runs."""
         for pause in controls.pauses:
             if pause.until is None or pause.is_active(now):
                 continue
             before = pause.since - timedelta.resolution
             if self.schedule.next_after(max(record.handled_until, before)) >= pause.until:
                 continue  # It has no runs, or none are left. What it has held up is still to do.
-            # As ever, a run that has not started when the next is due is skipped.
-            if (first := self._first_unstarted(record)) <= before:
-                skipped = SkippedRuns(first, self.schedule.latest(first, before))
-                record = replace(record, skipped=skipped)
+            first = self._first_unstarted(record)
             record = self._with_next_due(replace(record, since=pause.until - timedelta.resolution))
+            # As ever, a run that has not started when the next is due is skipped.
+            if first <= before:
+                return replace(
+                    record, skipped=SkippedRuns(first, self.schedule.latest(first, before))
+                )
         return record
 
     def _next_start(self, record: Record, now: datetime) -> datetime:

@@ -96,7 +96,7 @@ SCHEDULE_CONTROLS = (
         "pause_hides_a_missed_run",
         "A run from before a pause disappears without a trace.",
         scenarios.run_that_was_missed_before_a_pause_is_skipped,
-        (Edit(Planner, "_omit_paused_runs", "<= before", "< record.since"),),
+        (Edit(Planner, "_omit_paused_runs", "first <= before", "False"),),
     ),
     Mutant(
         "second_pause_erases_the_first",
