@@ -1,4 +1,4 @@
-"""Scenarios for unique jobs, ids, cancelling, dead letters, and clusters and data of dkv 1.4.
+"""Scenarios for unique jobs, ids, cancelling, dead letters, level 6, and the data of dkv 1.4.
 
 Each takes a seed, so that the mutation tests can run it too.
 """
@@ -370,26 +370,6 @@ def check_jobs_of_1_4_keep_their_ids_and_failures(seed: int) -> None:
         scene.world.run(SECOND)
         assert scene.count(".") == scene.count(".idle/")
         assert scene.run(scene.queue.dead_letters.claim()).id == f"{_OLD_ID}4"
-
-
-def check_layout_is_shared_with_workers_of_1_4(seed: int) -> None:
-    """They know only one lane, hold claims of the same form, and have an idle lock of their own."""
-    with create_scene(seed) as scene:
-        scene.run(scene.kv.lock("q/.workers").acquire())
-        scene.put("retry")
-        scene.run(scene.claim().retry(0))
-        for kind in _KINDS[1:]:
-            scene.put("new", **kind)
-        assert scene.count(".jobs/") == 0
-        job_id = scene.put("held by an old worker")
-        scene.run(scene.kv.put(f"q/.claims/{job_id}", "host:1", ttl=600))
-        scene.start_worker(scene.operator)
-        scene.wait_for_starts(4, SECOND)
-        assert not scene.run(scene.queue.cancel(job_id))
-        scene.world.run(SECOND)
-        assert len(scene.started) == 4
-        scene.run(scene.kv.delete(f"q/.claims/{job_id}"))
-        scene.wait_for_starts(5, SECOND)
 
 
 CHECKS = [check for name, check in globals().items() if name.startswith("check_")]

@@ -36,8 +36,8 @@ _dead_letter_queue_option = click.option(
     "--dead-letter-queue",
     type=KEY,
     metavar="NAME",
-    help="Also look in this dead-letter queue. Only one that no worker of dkv 2.0.0 or later has "
-    "used needs this.",
+    help="Also look in this dead-letter queue. This is needed only for a custom one that the "
+    "queue's workers have not recorded.",
 )
 
 max_age_option = click.option(

@@ -23,7 +23,7 @@ from dkv.recipes._work_queue.retry_policy import RetryPolicy
 from dkv.recipes._work_queue.worker.claim_lease import BRIEF_WAIT_S, ClaimLease, start_cleanup
 from dkv.recipes._work_queue.worker.clock import QueueClock
 
-# Values of the attempts key. Both count as 0 crashes. Only workers before 2.0 write the first.
+# Values of the attempts key. Both count as 0 crashes. Only data from before 2.0 has the first.
 _INTERRUPTED_ONCE = b"0000"
 _SUSPECT = b"+000"
 # A rejection may persist, so the job waits even if its queue has no retry delay.
