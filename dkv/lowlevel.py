@@ -13,6 +13,7 @@ from dkv._compat import timers
 from dkv._limits import MAX_TAKE_KEYS
 from dkv._prefixes import check_prefix
 from dkv._protocol import ops
+from dkv._protocol.ranges import KeyRange
 from dkv._protocol.results import TakenKey, TakeResult
 from dkv.client import AsyncClient, Client
 from dkv.client._blocking.background_thread import BackgroundRunner
@@ -36,6 +37,7 @@ __all__ = [
     "AsyncLossEvent",
     "BackgroundRunner",
     "ClusterAccess",
+    "KeyRange",
     "Response",
     "TakeResult",
     "TakenKey",

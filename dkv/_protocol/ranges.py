@@ -10,7 +10,12 @@ from dkv._protocol.errors import InvalidRequestError
 
 
 class KeyRange(NamedTuple):
-    """The keys from `start` up to, but excluding, `end`. An empty `end` means no upper bound."""
+    """A range of keys, whose bounds are bytes.
+
+    Attributes:
+        start: Its first key.
+        end: The first key after it, or b"" for no upper bound.
+    """
 
     start: bytes
     end: bytes
@@ -39,6 +44,9 @@ class KeyRange(NamedTuple):
     def is_empty(self) -> bool:
         """Return whether no key can be in the range."""
         return not self.contains(self.start)
+
+
+ALL_KEYS = KeyRange(b"", b"")
 
 
 def end_of_prefix(prefix: bytes) -> bytes:

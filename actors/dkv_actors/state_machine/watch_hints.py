@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from dkv._limits import MS
 from dkv._protocol.range_summary import RangeSummary
-from dkv_actors.core.kv.reads.range_index import KeyRange
+from dkv._protocol.ranges import KeyRange
 from dkv_actors.core.kv.state import ChangedKey, State
 from dkv_actors.core.kv.steps import OPERATION_US
 from dkv_actors.core.limits import WATCH_HINT_RETENTION_US

@@ -24,8 +24,9 @@ from dkv._limits import MAX_SUB_REVISIONS, MS, NEVER_US
 from dkv._packing import unpack_fast
 from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.ranges import ALL_KEYS, KeyRange
 from dkv_actors.core.kv.reads.change_search import ChangeSearches
-from dkv_actors.core.kv.reads.range_index import ALL_KEYS, KeyRange, RangeIndex, contains_any
+from dkv_actors.core.kv.reads.range_index import RangeIndex, contains_any
 from dkv_actors.core.kv.reads.watch_poll import WatchPoll
 from dkv_actors.core.kv.response import OperationRejectedError, pack_rejection
 from dkv_actors.core.kv.sorted_set import SortedSet

@@ -1,26 +1,18 @@
 """Find out which keys a client may read, so that it does not send requests that are denied."""
 
-from typing import NamedTuple
-
+from dkv._protocol.ranges import KeyRange
 from dkv.client import AccessList, AsyncClient
 from dkv_services.admin.access_rules import caller_permissions
 
 
-class ScanRange(NamedTuple):
-    """The keys in [start, end). An empty `end` means unbounded."""
-
-    start: bytes
-    end: bytes
-
-
-async def fetch_readable_ranges(kv: AsyncClient, within: ScanRange) -> list[ScanRange]:
+async def fetch_readable_ranges(kv: AsyncClient, within: KeyRange) -> list[KeyRange]:
     """Return the parts of a range that the client may read, in order."""
     return find_readable_ranges(await kv.access.rules(), within)
 
 
-def find_readable_ranges(rules: AccessList, within: ScanRange) -> list[ScanRange]:
+def find_readable_ranges(rules: AccessList, within: KeyRange) -> list[KeyRange]:
     """Return the parts of a range that the reader of the rules may read, in order."""
-    ranges: list[ScanRange] = []
+    ranges: list[KeyRange] = []
     for permission in sorted(caller_permissions(rules)):
         start = max(permission.start, within.start)
         end = min(filter(None, (permission.end, within.end)), default=b"")
@@ -30,5 +22,5 @@ def find_readable_ranges(rules: AccessList, within: ScanRange) -> list[ScanRange
         if ranges and (not ranges[-1].end or start <= ranges[-1].end):
             start, last_end = ranges.pop()
             end = max(end, last_end) if end and last_end else b""
-        ranges.append(ScanRange(start, end))
+        ranges.append(KeyRange(start, end))
     return ranges

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from typing import Any, Generic, TypeVar
 
 from dkv import lowlevel
+from dkv._protocol.ranges import ALL_KEYS, KeyRange
 from dkv._text.escaping import printable
 from dkv.client import AsyncClient, Compacted, Denied, Invalid, RequestError
 from dkv.recipes._scheduled_task.status import build_status_read
@@ -20,7 +21,7 @@ from dkv.recipes._work_queue.admin.listing import list_jobs
 from dkv.recipes._work_queue.admin.status import read_status
 from dkv.recipes._work_queue.keys import QueueKeys
 from dkv_services.admin.monitoring.name_search import FoundNames, NameSearch
-from dkv_services.admin.readable_ranges import ScanRange, fetch_readable_ranges
+from dkv_services.admin.readable_ranges import fetch_readable_ranges
 from dkv_services.dashboard import job_rows
 from dkv_services.dashboard.model import ClusterModel
 from dkv_services.dashboard.payloads import FailureRow, JobTables, QueueRow, ScheduleRow
@@ -36,7 +37,6 @@ _SCHEDULES_PER_REQUEST = 40
 _POLL_INTERVAL_S = 1.0
 # A node logs each denial, so what cannot be read is tried again only after this many polls.
 _POLLS_AFTER_DENIAL = 60
-_ALL_KEYS = ScanRange(b"", b"")
 
 RowT = TypeVar("RowT", QueueRow, ScheduleRow)
 
@@ -66,9 +66,9 @@ class JobPoller:
         self._complete_advice = complete_advice
         self._poll_count = 0
         self._is_restricted = False
-        self._reset([_ALL_KEYS])
+        self._reset([ALL_KEYS])
 
-    def _reset(self, ranges: list[ScanRange]) -> None:
+    def _reset(self, ranges: list[KeyRange]) -> None:
         """Forget everything, because the client may now read other ranges."""
         self._ranges = ranges
         self._search = NameSearch(self._kv, ranges)
@@ -96,7 +96,7 @@ class JobPoller:
         self._poll_count += 1
         try:
             if self._is_restricted:
-                ranges = await fetch_readable_ranges(self._kv, _ALL_KEYS)
+                ranges = await fetch_readable_ranges(self._kv, ALL_KEYS)
                 if ranges != self._ranges:
                     self._reset(ranges)
             await self._find_names()
@@ -204,7 +204,7 @@ class JobPoller:
             "schedule_count": len(schedules),
             "failures": heapq.nlargest(MAX_FAILURES_SHOWN, failures, lambda row: row["time_ms"]),
             "is_loading": not self._has_loaded,
-            "is_restricted": self._ranges != [_ALL_KEYS],
+            "is_restricted": self._ranges != [ALL_KEYS],
         }
 
 

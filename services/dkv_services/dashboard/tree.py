@@ -12,9 +12,9 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from dkv._errors import Code, Compacted, Invalid
-from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.ranges import KeyRange, end_of_prefix
 from dkv.client import AsyncClient, Item, RequestError
-from dkv_services.admin.readable_ranges import ScanRange, fetch_readable_ranges
+from dkv_services.admin.readable_ranges import fetch_readable_ranges
 from dkv_services.dashboard.payloads import FolderRow, KeyRow, TreeListing
 
 MAX_ROWS_PER_PAGE = 100
@@ -34,7 +34,7 @@ class _Scan(NamedTuple):
     """
 
     children: dict[bytes, Item | None]
-    rejected: dict[ScanRange, str]
+    rejected: dict[KeyRange, str]
 
 
 class Tree:
@@ -47,7 +47,7 @@ class Tree:
     def __init__(self, kv: AsyncClient, prefix: bytes, start: bytes) -> None:
         self._kv = kv
         self._prefix = prefix
-        self._range = ScanRange(prefix, end_of_prefix(prefix))
+        self._range = KeyRange.under(prefix)
         self._start = prefix + start
         # Set once a scan has been denied. Repeating that scan would fill the node's log with
         # denials, so later scans cover only the ranges that the client may read.
@@ -68,7 +68,7 @@ class Tree:
                 self.listing = {"problem": str(error)}  # The frontend displays this error.
                 await asyncio.sleep(_RETRY_DELAY_S)
 
-    async def refresh(self) -> list[ScanRange]:
+    async def refresh(self) -> list[KeyRange]:
         """Update `listing`, and return the key ranges that it covers.
 
         Raises:
@@ -93,7 +93,7 @@ class Tree:
             self.listing["problem"] = f"Some keys cannot be listed: {error_text}"
         return [key_range for key_range in ranges if key_range not in scan.rejected]
 
-    async def _scan(self, ranges: list[ScanRange]) -> _Scan:
+    async def _scan(self, ranges: list[KeyRange]) -> _Scan:
         self._watch_revision = 0
         scan = _Scan({}, {})
         for key_range in ranges:
@@ -105,7 +105,7 @@ class Tree:
                 break
         return scan
 
-    async def _scan_range(self, key_range: ScanRange, children: dict[bytes, Item | None]) -> None:
+    async def _scan_range(self, key_range: KeyRange, children: dict[bytes, Item | None]) -> None:
         """Add the range's rows to `children`, until that holds one more than a page."""
         start = max(key_range.start, self._start)
         end = key_range.end
@@ -128,7 +128,7 @@ class Tree:
         """Return the key up to the first slash after the prefix, or b"" without such a slash."""
         return key[: key.find(b"/", len(self._prefix)) + 1]
 
-    async def _wait_for_change(self, ranges: list[ScanRange]) -> None:
+    async def _wait_for_change(self, ranges: list[KeyRange]) -> None:
         watches = []
         interval_s = _MAX_REFRESH_INTERVAL_S
         for start, end in ranges:

@@ -31,7 +31,7 @@ from dkv.recipes._work_queue import (
     read_status,
 )
 from dkv_services.admin.monitoring.name_search import FoundNames, NameSearch
-from dkv_services.admin.readable_ranges import ScanRange, find_readable_ranges
+from dkv_services.admin.readable_ranges import find_readable_ranges
 from dkv_services.formatting.text import format_count
 
 logger = logging.getLogger(__name__)
@@ -94,19 +94,19 @@ class _Prefix:
         self._kv = kv
         self._name = prefix.removesuffix(b"/")
         self._folder = self._name + b"/" if prefix else b""
-        self._ranges: list[ScanRange] = []
+        self._ranges: list[KeyRange] = []
         self._search = NameSearch(kv, [])
 
     def covers(self, name: bytes) -> bool:
         return name == self._name or name.startswith(self._folder)
 
     async def search(self, rules: AccessList, elapsed_s: float, found: FoundNames) -> None:
-        folder = ScanRange(*KeyRange.under(self._folder))
+        folder = KeyRange.under(self._folder)
         ranges = find_readable_ranges(rules, folder)
         self.is_readable = ranges == [folder]
         if self._name:
             # The key may be a schedule's record. A grant of the folder does not include it.
-            ranges += find_readable_ranges(rules, ScanRange(*KeyRange.only(self._name)))
+            ranges += find_readable_ranges(rules, KeyRange.only(self._name))
         if ranges != self._ranges:
             self._ranges = ranges
             self._search = NameSearch(self._kv, ranges)

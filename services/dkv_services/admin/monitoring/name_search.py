@@ -7,10 +7,10 @@ search reads all keys but those of the queues. The more it had to read, the late
 from collections import deque
 from typing import NamedTuple
 
+from dkv._protocol.ranges import KeyRange
 from dkv._schedule_record import parse_record
 from dkv.client import AsyncClient, Invalid
 from dkv.recipes._work_queue import QueueScan
-from dkv_services.admin.readable_ranges import ScanRange
 
 _MAX_PAGES_PER_STEP = 20
 # A step ends once it has had this much work, which is counted in keys.
@@ -35,7 +35,7 @@ class NameSearch:
         is_complete: Whether it has reached their end at least once.
     """
 
-    def __init__(self, kv: AsyncClient, ranges: list[ScanRange]) -> None:
+    def __init__(self, kv: AsyncClient, ranges: list[KeyRange]) -> None:
         self.is_complete = False
         self._kv = kv
         self._ranges = ranges

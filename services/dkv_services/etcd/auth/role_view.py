@@ -6,13 +6,6 @@ from dkv_actors.core.kv.access import ADMIN, ROOT, Access
 from dkv_services.etcd.proto import etcd_pb2 as pb
 
 
-def from_etcd_range(key: bytes, range_end: bytes) -> tuple[bytes, bytes]:
-    """Return the start and the exclusive end (empty if unbounded) of an etcd permission."""
-    if not range_end:
-        return key, key + b"\0"
-    return key, b"" if range_end == b"\0" else range_end
-
-
 def to_etcd_permissions(access: Access, role: str) -> list[pb.Permission]:
     """Return the permissions of a stored or built-in role."""
     return [

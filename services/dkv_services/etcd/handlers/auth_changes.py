@@ -9,11 +9,12 @@ from base64 import b64decode
 from dkv._ids import is_valid_user_name
 from dkv._limits import MAX_NAME_BYTES
 from dkv._protocol import ops
+from dkv._protocol.ranges import KeyRange
 from dkv.client import ConditionFailed
 from dkv_actors.core.kv.access import ADMIN, ROOT, Conflict, is_valid_range, is_valid_role_name
 from dkv_services.etcd.auth.authenticator import Authenticator
 from dkv_services.etcd.auth.passwords import is_bcrypt_hash
-from dkv_services.etcd.auth.role_view import from_etcd_range, list_roles
+from dkv_services.etcd.auth.role_view import list_roles
 from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import FAILED_PRECONDITION, EtcdError, invalid_argument
 from dkv_services.etcd.handlers.auth import require_admin
@@ -127,7 +128,7 @@ async def role_grant_permission(
     if not request.HasField("perm"):
         raise invalid_argument("permission not given")
     permission = request.perm
-    start, end = from_etcd_range(permission.key, permission.range_end)
+    start, end = KeyRange.from_etcd(permission.key, permission.range_end)
     if not is_valid_range(start, end):
         raise invalid_argument(_INVALID_MANAGEMENT)
     if request.name == ROOT:  # It already permits everything.
@@ -144,7 +145,7 @@ async def role_revoke_permission(
     call: EtcdCall, request: pb.AuthRoleRevokePermissionRequest
 ) -> pb.AuthRoleRevokePermissionResponse:
     """Remove a role's permission for exactly the given range."""
-    start, end = from_etcd_range(request.key, request.range_end)
+    start, end = KeyRange.from_etcd(request.key, request.range_end)
     op = ops.AccessRoleRemove(await _lookup_role(call, request.role), start, end)
     return pb.AuthRoleRevokePermissionResponse(header=await _change(call, op))
 

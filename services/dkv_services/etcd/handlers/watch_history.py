@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from dkv._limits import MAX_SUB_REVISIONS, MAX_WATCH_CREDIT_BYTES
 from dkv._protocol import ops
 from dkv._protocol.cursor import Cursor, read_cursor
-from dkv._protocol.ranges import KeyRange
+from dkv._protocol.ranges import ALL_KEYS, KeyRange
 from dkv._protocol.results import UNKNOWN_ACCESS_VERSION, WatchEvent, WatchResult
 from dkv.client import Compacted, RequestError
 from dkv.client._engine.grouping import CallResult
@@ -22,7 +22,6 @@ from dkv_services.etcd.proto import etcd_pb2 as pb
 
 SendRequest = Callable[[ops.Watch], Awaitable[Response]]  # Such as `Call.execute`.
 OVERHEAD_BYTES = 400  # Approximate memory of an event or response, excluding keys and values.
-_ALL_KEYS = KeyRange(b"", b"")
 
 
 class WatchPosition(NamedTuple):
@@ -157,7 +156,7 @@ def _without_term(op: ops.Watch) -> ops.Watch:
     return replace(op, cursor=Cursor(cursor.cluster, cursor.version_id).pack())
 
 
-async def read_current_position(send: SendRequest, keys: KeyRange = _ALL_KEYS) -> WatchPosition:
+async def read_current_position(send: SendRequest, keys: KeyRange = ALL_KEYS) -> WatchPosition:
     """Return the store's position, using a linearizable read.
 
     Raises:

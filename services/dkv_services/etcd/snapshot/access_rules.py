@@ -12,6 +12,7 @@ import msgspec
 from dkv._ids import is_valid_user_name
 from dkv._limits import MIB
 from dkv._protocol.access import RangePermission, Revocation, User
+from dkv._protocol.ranges import KeyRange
 from dkv._text.escaping import quote_key
 from dkv_actors.core.kv.access import (
     ADMIN,
@@ -32,12 +33,7 @@ from dkv_actors.core.kv.access import (
 from dkv_actors.core.limits import MAX_USERS
 from dkv_services.backup.file_format import BackupError
 from dkv_services.etcd.auth.passwords import is_bcrypt_hash
-from dkv_services.etcd.auth.role_view import (
-    from_etcd_range,
-    list_roles,
-    to_etcd_names,
-    to_etcd_permissions,
-)
+from dkv_services.etcd.auth.role_view import list_roles, to_etcd_names, to_etcd_permissions
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.snapshot import layout
 from dkv_services.etcd.snapshot.bolt import BoltReader, BoltWriter, CorruptDatabaseError
@@ -188,7 +184,7 @@ def _import_permissions(
         raise _limit_error()
     permissions = set()
     for permission in role.keyPermission:
-        start, end = from_etcd_range(permission.key, permission.range_end)
+        start, end = KeyRange.from_etcd(permission.key, permission.range_end)
         write = permission.permType == pb.Permission.READWRITE
         if not (write or permission.permType == pb.Permission.READ):
             warnings.append(

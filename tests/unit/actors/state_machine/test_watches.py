@@ -9,9 +9,8 @@ from dkv._limits import MAX_SUB_REVISIONS, MS
 from dkv._packing import pack
 from dkv._protocol.cursor import Cursor, read_cursor
 from dkv._protocol.ops import operation
-from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.ranges import KeyRange
 from dkv_actors.core.kv.reads.change_search import ChangeSearches
-from dkv_actors.core.kv.reads.range_index import KeyRange
 from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.limits import WATCH_HINT_RETENTION_US
 from dkv_actors.core.messages.address import GATEWAY
@@ -53,7 +52,7 @@ def generate_range(rng: Random) -> KeyRange:
     """Return a single key, a whole prefix, or the range from a key to the end of its prefix."""
     key = generate_key(rng, rng.randrange(4))
     start = key[: rng.choice((0, 2, 2, 2, 4))]
-    return rng.choice([(key, key + b"\0"), (start, end_of_prefix(start)), (key, key[:1] + b"0")])
+    return rng.choice([KeyRange.only(key), KeyRange.under(start), KeyRange(key, key[:1] + b"0")])
 
 
 def check_response(response: bytes, poll: Poll, history: list[Change]) -> None:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from dkv._limits import MAX_SUB_REVISIONS
 from dkv._protocol.long_history import MAX_BOUND_BYTES, MAX_CUTS, Cut, narrowest_range
-from dkv._protocol.ranges import KeyRange, common_start, end_of_prefix
+from dkv._protocol.ranges import ALL_KEYS, KeyRange, common_start, end_of_prefix
 from dkv_actors.core.kv.cut_policy.busy import Busy, find_busy
 from dkv_actors.core.kv.cut_policy.census import (
     Census,
@@ -85,7 +85,7 @@ def _list_quiet(census: Census, ranges: list[Busy]) -> Steps[tuple[list[bytes], 
     """Return `Census.names` and `Census.sizes` without the keys in some sorted ranges."""
     names: list[bytes] = []
     sizes = array("q", [0])
-    for count, keys in enumerate(without(KeyRange(b"", b""), [busy.keys for busy in ranges])):
+    for count, keys in enumerate(without(ALL_KEYS, [busy.keys for busy in ranges])):
         span = find_span(census.names, keys)
         for start in span[::KEYS_PER_STEP]:
             stop = min(start + KEYS_PER_STEP, span.stop)

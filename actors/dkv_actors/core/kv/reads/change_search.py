@@ -17,8 +17,8 @@ from collections import deque
 from itertools import islice
 
 from dkv._limits import KIB
+from dkv._protocol.ranges import KeyRange
 from dkv_actors.core.kv.key_index import latest_id
-from dkv_actors.core.kv.reads.range_index import KeyRange
 from dkv_actors.core.kv.reads.watch_poll import WatchPoll
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import KEYS_PER_STEP, STEP_US
@@ -101,7 +101,7 @@ class ChangeSearch:
 
     def _look_up_keys(self, state: State) -> None:
         assert self._next_key is not None
-        remaining_keys = state.keys.between(self._next_key, self.range[1], self.after_id)
+        remaining_keys = state.keys.between(self._next_key, self.range.end, self.after_id)
         keys = list(islice(remaining_keys, KEYS_PER_STEP))
         self._next_key = next(remaining_keys, None)
         state.budget.charge(len(keys) * _KEY_US)

@@ -7,15 +7,11 @@ numbers of prefix lengths and of other ranges are limited.
 
 from bisect import bisect_left
 
-from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.ranges import ALL_KEYS, KeyRange, end_of_prefix
 
 # Each changed key is matched against the watched prefixes with one lookup per distinct length.
 MAX_WATCHED_PREFIX_LENGTHS = 64
 MAX_WATCHED_RANGES = 256  # Each range that is neither a key nor a prefix costs a binary search.
-
-# A half-open interval [start, end). An empty end means unbounded.
-KeyRange = tuple[bytes, bytes]
-ALL_KEYS: KeyRange = (b"", b"")
 
 
 class RangeIndex:

@@ -30,7 +30,6 @@ from dkv._protocol.schema import Operation, RawOp
 from dkv._protocol.txn import TxnCompare, decode_txn
 from dkv._protocol.validation import Validator
 from dkv_actors.core.kv.apply import EntryResults, LeaseDeletion
-from dkv_actors.core.kv.reads.range_index import KeyRange
 from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.entries import Entry, EntryKind
@@ -50,7 +49,7 @@ class _OperationInfo(NamedTuple):
     name: str
     key: bytes = b""
     value_bytes: int = 0
-    ranges: tuple[KeyRange, ...] = ()
+    ranges: tuple[tuple[bytes, bytes], ...] = ()
 
 
 class _BufferedEntry(Struct, frozen=True, gc=False):
@@ -230,7 +229,7 @@ class AppliedEntries:
         return b""
 
 
-def _written_ranges(op: Operation | TxnCompare) -> list[KeyRange]:
+def _written_ranges(op: Operation | TxnCompare) -> list[tuple[bytes, bytes]]:
     """Return the ranges that an operation names and may write. A copy's destination comes first."""
     match op:
         case ops.Put(sequential=True):
@@ -248,7 +247,9 @@ def _written_ranges(op: Operation | TxnCompare) -> list[KeyRange]:
     return []
 
 
-def _describe_ranges(name: str, ranges: list[KeyRange], value_bytes: int = 0) -> _OperationInfo:
+def _describe_ranges(
+    name: str, ranges: list[tuple[bytes, bytes]], value_bytes: int = 0
+) -> _OperationInfo:
     key = ranges[0][0] if ranges else b""
     is_single_key = ranges == [(key, key + b"\0")]
     return _OperationInfo(name, key, value_bytes, () if is_single_key else tuple(ranges))

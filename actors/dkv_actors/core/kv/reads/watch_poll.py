@@ -28,10 +28,9 @@ from dkv._limits import INT_MAX, MAX_SUB_REVISIONS
 from dkv._protocol import ops
 from dkv._protocol.cursor import Cursor, read_cursor
 from dkv._protocol.errors import InvalidRequestError
-from dkv._protocol.ranges import check_range
+from dkv._protocol.ranges import KeyRange, check_range
 from dkv._protocol.results import NO_LOCK_HOLDER, LockHolder, WatchEvent, WatchResult
 from dkv_actors.core.kv.key_index import latest_id
-from dkv_actors.core.kv.reads.range_index import KeyRange
 from dkv_actors.core.kv.response import OperationRejectedError, pack_response
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.version import Version, last_id_in, version_bytes
@@ -66,7 +65,7 @@ class WatchPoll:
         """
         check_range(op.start, op.end)
         self.op = op
-        self.range: KeyRange = (op.start, op.end)
+        self.range = KeyRange(op.start, op.end)
         self.position = state.last_id
         self.may_start_search = True
         if op.cursor:

@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from dkv._protocol.ranges import ALL_KEYS, KeyRange
 from dkv_actors.core.kv import keys, usage
 from dkv_actors.core.kv.compaction import compact
 from dkv_actors.core.kv.reads import change_search
@@ -44,11 +45,11 @@ def test_search_finds_what_a_scan_finds(seed: int, monkeypatch: pytest.MonkeyPat
             write(replica, rng)
         state = replica.state
         assert state.keys.count_versions_after(state.compacted_id) == len(
-            scan(replica, ChangeSearch(state, (b"", b""), state.compacted_id))
+            scan(replica, ChangeSearch(state, ALL_KEYS, state.compacted_id))
         )
         after_id = last_id_in(rng.randint(state.compacted_revision, state.revision - 5))
         key_range = rng.choice([(b"", b""), (b"b", b"c"), (b"a3", b"c1"), (b"b1", b"b1\0")])
-        search = ChangeSearch(state, key_range, after_id + rng.choice((0, 1, 2)))
+        search = ChangeSearch(state, KeyRange(*key_range), after_id + rng.choice((0, 1, 2)))
         purge = compact(state, 2)
         while not search.is_complete:
             write(replica, rng)
