@@ -3,7 +3,7 @@
 # Any Debian-based image with Python 3.11 or newer works as the base. Dependencies are installed
 # at the versions pinned in requirements/runtime.txt.
 # BuildKit is not required. The image has no init process, so run it with --init.
-ARG BASE_IMAGE=python:3.12.15-slim-bookworm
+ARG BASE_IMAGE=python:3.15.1-slim-bookworm
 
 FROM ${BASE_IMAGE} AS build
 ARG PIP_INDEX_URL=https://pypi.org/simple

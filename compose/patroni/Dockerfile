@@ -1,5 +1,5 @@
 # PostgreSQL from Debian and Patroni from the package index, for compose/patroni.yaml.
-ARG BASE_IMAGE=python:3.12.15-slim-bookworm
+ARG BASE_IMAGE=python:3.15.1-slim-bookworm
 FROM ${BASE_IMAGE}
 ARG PIP_INDEX_URL=https://pypi.org/simple
 # Reuse the uid of the dkv user, which owns the certificates. Patroni creates the database.

@@ -1,5 +1,5 @@
 # Build this image from the repository root, because it installs dkv from source.
-ARG BASE_IMAGE=python:3.12.15-slim-bookworm
+ARG BASE_IMAGE=python:3.15.1-slim-bookworm
 FROM ${BASE_IMAGE}
 ARG PIP_INDEX_URL=https://pypi.org/simple
 COPY requirements/runtime.txt requirements/dev.txt examples/fastapi_service/requirements.txt /src/
