@@ -6,6 +6,9 @@ The queues have no limit on attempts. Only a child knows a task's own, and sends
 from typing import NamedTuple
 from weakref import WeakSet
 
+from msgspec.structs import replace
+
+from dkv import lowlevel
 from dkv.client import AsyncClient
 from dkv.django._results import ResultWriter
 from dkv.recipes import AsyncJob
@@ -121,6 +124,7 @@ class WorkerParent:
             case Postpone(reason, waited_s):
                 policy = claim.policy
                 delay = min(waited_s * _DELAY_SHARE, policy.max_retry_delay)
-                claim.record_failure(reason)
+                since_ms = round((lowlevel.wall_time(kv) - waited_s) * 1_000)
+                claim.record_failure(replace(reason, time_ms=since_ms))
                 await claim.postpone(max(delay, policy.retry_delay, _MIN_DELAY_S))
         return None

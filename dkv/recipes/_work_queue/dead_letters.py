@@ -37,7 +37,8 @@ class Reason(Struct, frozen=True):
         location: The file, line and function that raised the exception, outside libraries if
             possible.
         host: The worker's host name and process id. It is empty if that is not known.
-        time_ms: The Unix time at which the job became a dead letter, or 0 for a retry.
+        time_ms: The Unix time at which the job became a dead letter, or 0 for a retry. For a job
+            that is postponed without an attempt, it is the time from which that has waited.
     """
 
     error: str = ""

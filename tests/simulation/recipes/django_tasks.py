@@ -209,6 +209,21 @@ def check_postponed_job_keeps_its_attempts(seed: int) -> None:
         assert scene.run(scene.queue.status()).failing == 1
 
 
+def check_postponed_job_grows_old(seed: int) -> None:
+    with create_scene(seed) as scene:
+        scene.put("0")
+        waits = iter([0, 1_000])
+        _start_worker(scene, lambda _job: Postpone(Reason("unknown task"), next(waits)))
+        scene.wait_for_starts(1)
+        scene.world.run(SECOND)
+        assert scene.run(scene.queue.check())
+        scene.wait_for_starts(2)
+        scene.world.run(SECOND)
+        (problem,) = scene.run(scene.queue.check()).problems
+        assert problem.code == "old"
+        assert "--failing" in problem.message
+
+
 CHECKS = (
     check_result_is_committed_with_the_acknowledgement,
     check_result_is_kept_for_its_time,
@@ -221,4 +236,5 @@ CHECKS = (
     check_each_job_has_its_own_limit,
     check_job_that_kills_its_workers_is_given_up,
     check_postponed_job_keeps_its_attempts,
+    check_postponed_job_grows_old,
 )

@@ -90,7 +90,10 @@ def find_problems(
     elif (age := status.oldest_age) is not None:
         resumed_s = (now - status.resumed_at).total_seconds() if status.resumed_at else age
         if min(age, resumed_s) > max_age_s:
-            if is_hung or longest_s > max_age_s:
+            if not status.waiting:
+                command = format_command("queue list", queue, options="--failing")
+                advice = f"its workers cannot load its task, as `{command}` shows"
+            elif is_hung or longest_s > max_age_s:
                 # Further workers might only hang too.
                 command = format_command("queue list", queue, options="--running")
                 advice = f"see whether hung jobs hold the workers' slots, with `{command}`"

@@ -7,13 +7,13 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from dkv.client import AsyncClient
+from dkv.client import AsyncClient, Page
 from dkv.recipes._base import to_text
 from dkv.recipes._work_queue.dead_letters import Reason, parse_reason
 from dkv.recipes._work_queue.keys import QueueKeys
 
 # Reasons are sorted by id, so all would have to be read to be sure of the latest.
-_SAMPLE_SIZE = 100
+SAMPLE_SIZE = 100
 
 
 class Failure(NamedTuple):
@@ -40,13 +40,18 @@ class _RetryFields(Struct):
 
 async def sample_failures(kv: AsyncClient, queue: QueueKeys, limit: int) -> list[Failure]:
     """Return the latest failures of the first failing jobs, newest first, with one request."""
-    page = await kv.page(queue.reasons, limit=_SAMPLE_SIZE, full=True)
+    page = await kv.page(queue.reasons, limit=SAMPLE_SIZE, full=True)
+    return heapq.nlargest(limit, parse_failures(queue, page), lambda failure: failure.time_ms)
+
+
+def parse_failures(queue: QueueKeys, reasons: Page) -> list[Failure]:
+    """Return the failures on a page of a queue's reasons, which was read with all metadata."""
     failures = []
-    for item in page.items:
+    for item in reasons.items:
         # If this is a dead-letter queue, its letters' reasons have no `attempt`, and are left out.
         with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
             value = item.value or b""
             attempt = msgspec.json.decode(value, type=_RetryFields).attempt
             job_id = to_text(item.key.removeprefix(queue.reasons))
             failures.append(Failure(job_id, item.timestamp_ms, attempt, parse_reason(value)))
-    return heapq.nlargest(limit, failures, lambda failure: failure.time_ms)
+    return failures

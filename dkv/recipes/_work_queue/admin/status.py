@@ -8,6 +8,7 @@ from dkv._limits import MAX_KEY_BYTES
 from dkv._pause import Pause, parse_pause
 from dkv.client import AsyncClient, Denied
 from dkv.recipes._base import to_text
+from dkv.recipes._work_queue.admin.failures import SAMPLE_SIZE, parse_failures
 from dkv.recipes._work_queue.admin.job_info import waiting_since_ms
 from dkv.recipes._work_queue.admin.view import PAGE_KEYS, KeySpan, QueueView, seconds_since, to_time
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, parse_due, parse_id
@@ -17,7 +18,7 @@ class QueueStatus(Struct, frozen=True):
     """The state of a queue, as of one revision.
 
     Ages and durations follow the caller's clock. An interruption alone does not make a job count as
-    failing. In a dead-letter queue that is read by its own name, each letter with an error does.
+    failing, nor does a letter in a dead-letter queue that is read by its own name.
 
     Attributes:
         name: The queue's name.
@@ -27,7 +28,8 @@ class QueueStatus(Struct, frozen=True):
         dead: The number of dead letters, without those that are marked as another queue's in a
             custom dead-letter queue.
         oldest_age: Seconds for which the first waiting job has waited, or None if there is none.
-            They count from its due time or its last failure, if it has one.
+            They count from its due time or its last failure, if it has one. A task of Django that
+            its workers cannot load has waited all along, even while it is delayed.
         pause: The pause that is in effect, if any.
         resumed_at: When the latest pause has ended, if that is known.
         exists: Whether the queue has a job, a dead letter, a pause, or a worker that waits for
@@ -92,6 +94,9 @@ async def read_status(kv: AsyncClient, keys: QueueKeys, dead_letters: QueueKeys)
     early = sum((parse_due(position) or 0) > view.now_ms for position in view.running)
     # A claim outlives a job that is deleted by hand.
     waiting = max(ready - (len(view.running) - early) - len(view.retrying), len(starts_ms))
+    # Like a claim, a reason outlives a job that is deleted by hand.
+    failing, postponed_since_ms = await _sample_reasons(view, min(reasons, ready + later))
+    starts_ms += postponed_since_ms
     unreadable = []
     for queue in custom:
         try:
@@ -117,12 +122,31 @@ async def read_status(kv: AsyncClient, keys: QueueKeys, dead_letters: QueueKeys)
         unreadable=tuple(unreadable),
         store_revision=view.revision,
         stuck_job=await _find_stuck_job(view),
-        # Like a claim, a reason outlives a job that is deleted by hand.
-        failing=min(reasons, ready + later),
+        failing=failing,
         longest_running=seconds_since(claim.timestamp_ms, view.now_ms) if claim else None,
         longest_running_job=to_text(parse_id(position)) if claim else None,
         longest_running_host=to_text(claim.value or b"") if claim else None,
     )
+
+
+async def _sample_reasons(view: QueueView, count: int) -> tuple[int, list[int]]:
+    """Return how many of `count` reasons are of failing jobs, and since when postponed ones wait.
+
+    Only the first reasons are read. If one is a letter's, the others are taken for letters' too.
+    """
+    if not count:
+        return 0, []
+    span = KeySpan.under(view.keys.reasons)
+    (page,) = await view.read([span.read(limit=SAMPLE_SIZE, full=True, revision=view.revision)])
+    failures = parse_failures(view.keys, page)
+    if len(failures) < len(page.items):
+        count = min(count, len(failures))
+    running = {to_text(parse_id(position)) for position in view.running}
+    return count, [
+        each.reason.time_ms
+        for each in failures
+        if each.reason.time_ms and each.job_id not in running
+    ]
 
 
 async def _count_letters(view: QueueView, queue: QueueKeys) -> int:

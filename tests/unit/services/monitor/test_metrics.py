@@ -123,6 +123,16 @@ def test_custom_dead_letter_queue_needs_no_workers(cluster: MemoryCluster, kv: C
     assert monitor.scrape().problems == {"queue emails: missing"}
 
 
+def test_letters_are_no_failing_jobs_of_their_dead_letter_queue(kv: Client) -> None:
+    add_dead_letter(kv, "emails", "failed")
+    queue = WorkQueue(kv, "failed")
+    queue.put("its own job")
+    with queue.claim() as letter, queue.claim() as job:
+        job.retry()
+        letter.release()
+    assert Monitor(kv, "failed").scrape().value("dkv_queue_failing_jobs", queue="failed") == 1
+
+
 def test_limits_are_those_of_the_checks(cluster: MemoryCluster, kv: Client) -> None:
     queue = WorkQueue(kv, "q", ttl=100 * HOUR_S)
     queue.put("hangs")
