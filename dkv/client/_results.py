@@ -129,10 +129,10 @@ class Difference(_ItemPair):
     def _all_fields(self) -> dict[str, Any]:
         return self._asdict() | {"author": self.author, "timestamp_ms": self.timestamp_ms}
 
-    def _replace(self, /, **changes: Any) -> Self:  # type: ignore[override]
+    def _replace(self, /, **changes: Any) -> Self:
         return type(self)(**self._all_fields() | changes)
 
-    __replace__ = _replace  # type: ignore[assignment]
+    __replace__ = _replace
 
     def __setattr__(self, name: str, value: object) -> NoReturn:
         raise AttributeError("immutable type: 'Difference'")
