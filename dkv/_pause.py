@@ -4,20 +4,19 @@ A pause is a key without a lease. Its value holds absolute times, so it keeps it
 restore or an import. Its author is the user that the cluster has recorded for the key.
 """
 
-from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import Annotated, Protocol
 
 import msgspec
 from msgspec import Meta, Struct
 
 from dkv._errors import Code, Invalid
+from dkv._stored_json import decode_or_none
+from dkv._unix_time import from_unix_ms, to_unix_ms
 
 # From this age on, a pause without an end has probably been forgotten.
 _MAX_ENDLESS_AGE = timedelta(days=1)
 _MAX_DURATION_S = 1e9
-_EPOCH = datetime.fromtimestamp(0, UTC)
-_MILLISECOND = timedelta(milliseconds=1)
 _UnixMs = Annotated[int, Meta(ge=0, le=10**14)]
 
 
@@ -99,23 +98,14 @@ def begin_pause(now: datetime, duration: float | None, current: Pause | None = N
 
 def encode_pause(pause: Pause) -> bytes:
     """Return the value of a pause's key."""
-    until_ms = _to_ms(pause.until) if pause.until else None
-    return msgspec.json.encode(_PauseValue(_to_ms(pause.since), until_ms))
+    until_ms = to_unix_ms(pause.until) if pause.until else None
+    return msgspec.json.encode(_PauseValue(to_unix_ms(pause.since), until_ms))
 
 
 def parse_pause(item: _PauseKey) -> Pause:
     """Decode a pause's key. Any other value counts as a pause without an end, which is reported."""
-    value = _PauseValue(item.timestamp_ms)
-    with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
-        value = msgspec.json.decode(item.value or b"", type=_PauseValue)
+    value = decode_or_none(item.value, _PauseValue) or _PauseValue(item.timestamp_ms)
     # The author's clock may have been ahead.
-    since = _to_time(min(value.since_ms, item.timestamp_ms))
-    return Pause(since, None if value.until_ms is None else _to_time(value.until_ms), item.author)
-
-
-def _to_ms(time: datetime) -> int:
-    return (time - _EPOCH) // _MILLISECOND
-
-
-def _to_time(unix_ms: int) -> datetime:
-    return _EPOCH + unix_ms * _MILLISECOND
+    since = from_unix_ms(min(value.since_ms, item.timestamp_ms))
+    until = None if value.until_ms is None else from_unix_ms(value.until_ms)
+    return Pause(since, until, item.author)

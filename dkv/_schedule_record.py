@@ -1,11 +1,13 @@
 """The stored record of a scheduled task, which the recipe writes and deployments leave alone."""
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
+
+from dkv._stored_json import decode_or_none
 
 # A test may replace `datetime` with a subclass, even before this module is imported. msgspec
 # decodes only to the original class, and encodes a subclass only through a hook.
@@ -14,7 +16,6 @@ if TYPE_CHECKING:
 else:
     _Datetime = next(base for base in datetime.__mro__ if base.__module__ == "datetime")
 _ENCODER = msgspec.json.Encoder(enc_hook=_Datetime.isoformat)
-_StructT = TypeVar("_StructT", bound=Struct)
 _Time = Annotated[_Datetime, Meta(tz=True)]
 RunOutcome = Literal["running", "succeeded", "failed", "interrupted", "released"]
 
@@ -150,7 +151,7 @@ RECORD_BOUNDS = (b'{"schedule"', b'{"schedule#')
 
 def parse_record(value: bytes) -> Record | None:
     """Decode a key's value, or return None if it is not a record."""
-    return _parse(value, Record)
+    return decode_or_none(value, Record)
 
 
 def encode_record(record: Record) -> bytes:
@@ -160,16 +161,9 @@ def encode_record(record: Record) -> bytes:
 
 def parse_attempt(value: bytes) -> RunAttempt | None:
     """Decode the value of a request, or return None unless a replica has taken it up."""
-    return _parse(value, RunAttempt)
+    return decode_or_none(value, RunAttempt)
 
 
 def encode_attempt(claim: RunAttempt) -> bytes:
     """Return the value with which a replica takes up a request."""
     return _ENCODER.encode(claim)
-
-
-def _parse(value: bytes, kind: type[_StructT]) -> _StructT | None:
-    try:
-        return msgspec.json.decode(value, type=kind)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
-        return None  # The message may quote the value, which may be another program's secret.

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from dkv._text.escaping import printable
+from dkv._unix_time import format_timestamp_ms
 from dkv_cli.output import print_note
-from dkv_services.formatting.text import format_timestamp_ms
 from dkv_services.tool_errors import ToolError
 
 

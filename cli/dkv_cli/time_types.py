@@ -1,16 +1,14 @@
 """Click parameter types for points in time."""
 
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from typing import Any
 
 import click
 
 from dkv._host.clock import now_ms
+from dkv._unix_time import EPOCH, from_unix_ms, to_unix_ms
 from dkv_cli.parameter_types import DURATION, REVISION
-from dkv_services.change_filter import to_datetime
-
-_EPOCH = datetime.fromtimestamp(0, UTC)
 
 
 class RelativeTime(int):
@@ -47,9 +45,9 @@ class Time(click.ParamType[int]):
             self.fail(f"{value!r} is not a valid time (examples: {examples})", param, ctx)
         if moment.tzinfo is None:
             moment = self._add_zone(moment, value, param, ctx)
-        if moment < _EPOCH:  # Windows cannot format such times.
+        if moment < EPOCH:  # Windows cannot format such times.
             self.fail(f"{value!r} is before 1970; check the year", param, ctx)
-        return (moment - _EPOCH) // timedelta(milliseconds=1)
+        return to_unix_ms(moment)
 
     def _add_zone(self, moment: datetime, text: str, param: Any, ctx: Any) -> datetime:
         hint = f"write {moment.isoformat()}Z for UTC, or use an offset such as +01:00"
@@ -75,7 +73,7 @@ class AbsoluteTime(click.ParamType[datetime]):
             datetime.fromisoformat(value.upper())
         except ValueError:
             self.fail(f"{value!r} is not a valid time (example: 2026-11-24T09:30:00Z)", param, ctx)
-        return to_datetime(TIME.convert(value, param, ctx))
+        return from_unix_ms(TIME.convert(value, param, ctx))
 
 
 class RevisionOrTime(click.ParamType[int | datetime]):
@@ -87,7 +85,7 @@ class RevisionOrTime(click.ParamType[int | datetime]):
         """Return the revision, or the time."""
         if re.fullmatch(r"[+-]?[0-9]+", str(value)):
             return REVISION.convert(value, param, ctx)
-        return to_datetime(LOCAL_TIME.convert(value, param, ctx))
+        return from_unix_ms(LOCAL_TIME.convert(value, param, ctx))
 
 
 TIME = Time()

@@ -1,16 +1,13 @@
 """Decide when a certificate is due for renewal, and format its dates for messages."""
 
-from datetime import UTC, datetime, timedelta
+from dkv._unix_time import from_unix_ms
 
 EXPIRY_WARNING_S = 30 * 86_400  # Warnings start this long before a certificate expires.
-_YEAR_9999_S = 253_402_300_799
 
 
 def format_date(unix_s: int) -> str:
     """Return the date in UTC, as in 2026-11-24."""
-    # On Windows, `datetime.fromtimestamp` fails after the year 3000.
-    date = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=min(unix_s, _YEAR_9999_S))
-    return date.strftime("%Y-%m-%d")
+    return from_unix_ms(unix_s * 1_000).date().isoformat()
 
 
 def expires_soon(not_before: int, not_after: int, now_s: int) -> bool:

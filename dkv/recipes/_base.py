@@ -3,10 +3,12 @@
 import asyncio
 import inspect
 import logging
+import math
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime
 from functools import partial
 from types import CodeType, TracebackType
 from typing import Any, Self
@@ -93,6 +95,16 @@ def require_async_client(kv: object, recipe: object) -> None:
             f"{name} requires an AsyncClient, not {type(kv).__name__}; "
             f"with a Client, use {name.removeprefix('Async')}"
         )
+
+
+def read_now(kv: AsyncClient) -> datetime:
+    """Return the time of the client's wall clock, in UTC."""
+    return datetime.fromtimestamp(lowlevel.wall_time(kv), UTC)
+
+
+def read_now_ms(kv: AsyncClient) -> int:
+    """Return the time of the client's wall clock, in Unix milliseconds."""
+    return math.floor(lowlevel.wall_time(kv) * 1_000)
 
 
 def to_bytes(key: Key) -> bytes:

@@ -1,6 +1,5 @@
 """Select changes by key, author, kind and time, in a cluster's history or in a backup."""
 
-from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
@@ -9,13 +8,6 @@ if TYPE_CHECKING:
     from dkv_actors.core.kv.version import Version
 
 Change: TypeAlias = "Event | Version"
-
-_YEAR_9999_MS = 253_370_764_800_000
-
-
-def to_datetime(unix_ms: int) -> datetime:
-    """Convert one of a filter's times to what `Client.revision_at` takes."""
-    return datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=min(unix_ms, _YEAR_9999_MS))
 
 
 class EventKind(StrEnum):

@@ -13,11 +13,11 @@ messages, which the main thread passes to `log_event`.
 import json
 import logging
 import sys
-from datetime import UTC, datetime
 
 from dkv._host.clock import monotonic_us
 from dkv._text.escaping import printable
 from dkv._text.redaction import redact
+from dkv._unix_time import format_timestamp_ms
 from dkv_actors.core.messages.messages import Reason
 from dkv_actors.runtime.log_rate_limit import RateLimitFilter
 
@@ -57,12 +57,11 @@ class _NodeFormatter(logging.Formatter):
         self._node = node
 
     def _fields(self, record: logging.LogRecord) -> dict[str, str]:
-        timestamp = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         message = printable(redact(record.getMessage()))
         if suppressed := getattr(record, "suppressed", 0):
             message += f" (similar messages suppressed: {suppressed})"
         fields = {
-            "ts": timestamp.replace("+00:00", "Z"),
+            "ts": format_timestamp_ms(int(record.created * 1_000)),
             "level": record.levelname.lower(),
             "node": self._node,
             "reason": _reason(record),

@@ -3,6 +3,7 @@
 import click
 
 from dkv._text.escaping import escape
+from dkv._unix_time import format_timestamp_ms
 from dkv_actors.core.kv.version import Version
 from dkv_cli.output import print_rows
 from dkv_services.backup.catalog import RestorableRange, Timeline
@@ -10,12 +11,7 @@ from dkv_services.backup.coverage import Problem, Span, find_missing_objects, fi
 from dkv_services.backup.verification import Verification
 from dkv_services.change_filter import event_kind
 from dkv_services.formatting.json_values import JsonObject
-from dkv_services.formatting.text import (
-    format_count,
-    format_lease_id,
-    format_size,
-    format_timestamp_ms,
-)
+from dkv_services.formatting.text import format_count, format_lease_id, format_size
 
 
 def timeline_to_json(timeline: Timeline) -> JsonObject:

@@ -7,10 +7,10 @@ import click
 from dkv._pause import Pause
 from dkv._text.escaping import escape
 from dkv._text.time_span import format_time_span
+from dkv._unix_time import format_timestamp
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import DURATION
-from dkv_services.formatting.json_values import JsonObject, to_unix_ms
-from dkv_services.formatting.text import format_timestamp
+from dkv_services.formatting.json_values import JsonObject, time_to_json
 
 duration_option = click.option(
     "--for",
@@ -23,7 +23,7 @@ duration_option = click.option(
 
 def print_paused(output_format: str, name: bytes, pause: Pause) -> None:
     """Print the result of `pause`."""
-    until_ms = to_unix_ms(pause.until)
+    until_ms = time_to_json(pause.until)
     end = "it is resumed" if until_ms is None else format_timestamp(until_ms)
     result = {"name": name} | pause_to_json(pause)
     print_result(output_format, result, f"paused {escape(name)} until {end}")
@@ -39,8 +39,8 @@ def pause_to_json(pause: Pause) -> JsonObject:
     """Return a pause for the JSON formats."""
     return {
         "author": pause.author,
-        "since_ms": to_unix_ms(pause.since),
-        "until_ms": to_unix_ms(pause.until),
+        "since_ms": time_to_json(pause.since),
+        "until_ms": time_to_json(pause.until),
     }
 
 

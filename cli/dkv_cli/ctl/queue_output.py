@@ -8,13 +8,14 @@ from datetime import UTC, datetime
 from dkv._text.advice import format_command, quote_argument
 from dkv._text.escaping import escape
 from dkv._text.time_span import format_time_span
+from dkv._unix_time import format_timestamp
 from dkv.recipes import JobInfo, JobReport, QueueHealth, QueueStatus
 from dkv.recipes._base import to_bytes
 from dkv_cli.ctl.pauses import format_pause, pause_to_json
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows, print_warning
-from dkv_services.formatting.json_values import JsonObject, to_unix_ms
-from dkv_services.formatting.text import format_count, format_timestamp
+from dkv_services.formatting.json_values import JsonObject, duration_to_json, time_to_json
+from dkv_services.formatting.text import format_count
 
 _STATUS_COLUMNS = (
     "name",
@@ -75,8 +76,8 @@ def _status_to_json(status: QueueStatus) -> JsonObject:
         "delayed": status.delayed,
         "dead": status.dead,
         "failing": status.failing,
-        "oldest_age_ms": _to_ms(status.oldest_age),
-        "longest_running_ms": _to_ms(status.longest_running),
+        "oldest_age_ms": duration_to_json(status.oldest_age),
+        "longest_running_ms": duration_to_json(status.longest_running),
         "longest_running_job": _to_optional_bytes(status.longest_running_job),
         "longest_running_host": _to_optional_bytes(status.longest_running_host),
         "pause": pause_to_json(status.pause) if status.pause else None,
@@ -134,12 +135,12 @@ def _job_to_json(job: JobInfo, *, values: bool) -> JsonObject:
         "id": to_bytes(job.id),
         "state": job.state,
         "attempts": job.attempts,
-        "time_ms": to_unix_ms(job.time),
+        "time_ms": time_to_json(job.time),
         "host": to_bytes(job.host),
         "error": job.error,
         "location": job.location,
         "is_unmarked": job.is_unmarked,
-        "duration_ms": _to_ms(job.duration),
+        "duration_ms": duration_to_json(job.duration),
     } | ({"value": job.value} if values else {})
 
 
@@ -150,10 +151,6 @@ def _job_to_cells(row: JsonObject) -> JsonObject:
         # A terminal cuts off the end of the last column, which matters more than the directory.
         "location": re.split(r"[/\\]", row["location"])[-1],
     }
-
-
-def _to_ms(seconds: float | None) -> int | None:
-    return None if seconds is None else round(seconds * 1_000)
 
 
 def _format_ms(span_ms: int | None) -> str | None:

@@ -13,6 +13,7 @@ from dkv._host.users import as_caller
 from dkv._ids import Address, ClusterSeed, check_name, parse_address, parse_members
 from dkv._security.identity import load_node_certificates
 from dkv._security.trust_file import Trust, load_trust
+from dkv._unix_time import format_timestamp_ms
 from dkv_actors.runtime.process.join_client import PeerCredentials
 from dkv_cli.backup_options import (
     URL,
@@ -33,7 +34,6 @@ from dkv_cli.time_types import RelativeTime
 from dkv_services.backup.newer_timelines import TimelineCheck
 from dkv_services.backup.restore_point import RestoreTarget
 from dkv_services.backup.snapshot_files import snapshot_name
-from dkv_services.formatting.text import format_timestamp_ms
 from dkv_services.restore.member import (
     generate_restore_id,
     restore_verified,

@@ -8,12 +8,13 @@ import click
 
 from dkv._host.clock import now_ms
 from dkv._limits import DEFAULT_VALUE_BYTES
+from dkv._unix_time import format_timestamp_ms
 from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.kv.revision_gaps import LONG_REVISION, clock_revision
 from dkv_cli.output import print_note
 from dkv_cli.progress import ProgressBar
 from dkv_services.backup.file_format import BackupSummary
-from dkv_services.formatting.text import format_count, format_size, format_timestamp_ms
+from dkv_services.formatting.text import format_count, format_size
 from dkv_services.restore.member import RestoreResult, recommend_quota_mib
 from dkv_services.restore.source import Reporter, RestoreSource
 

@@ -4,7 +4,6 @@ A node reports ranges. People think in folders and keys, so each range gets the 
 covers it. A name may therefore stand for some keys whose history is longer.
 """
 
-import time
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from operator import attrgetter
@@ -13,6 +12,7 @@ from dkv._errors import Code, Compacted
 from dkv._protocol.long_history import Floor
 from dkv._protocol.ranges import KeyRange, common_start
 from dkv._text.escaping import quote_key
+from dkv._unix_time import format_timestamp_ms
 from dkv.client._results import HistoryCut, HistoryStart
 
 EMPTY_REVISION = 1  # The revision of a new cluster, which has no keys.
@@ -94,7 +94,7 @@ def describe_start(start: HistoryStart, advice: str = BACKUP_ADVICE) -> str:
 
 
 def _at(start: HistoryStart | HistoryCut) -> str:
-    since = f" ({format_time(start.timestamp_ms)})" if start.timestamp_ms else ""
+    since = f" ({format_timestamp_ms(start.timestamp_ms)})" if start.timestamp_ms else ""
     return f"at revision {start.store_revision}{since}"
 
 
@@ -104,9 +104,3 @@ def compacted_error(point: str, start: HistoryStart, advice: str = BACKUP_ADVICE
     error = Compacted(Code.COMPACTED, f"{point} is too old{some}: {describe_start(start, advice)}")
     error.oldest_revision = start.store_revision
     return error
-
-
-def format_time(timestamp_ms: int) -> str:
-    """Format a Unix time in RFC 3339, with the milliseconds, so that it can be given back."""
-    seconds = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(timestamp_ms // 1_000))
-    return f"{seconds}.{timestamp_ms % 1_000:03}Z"

@@ -1,17 +1,12 @@
 """Find the revision whose state a range of keys had at a given time."""
 
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 
 from dkv._errors import Code, Compacted, Invalid
 from dkv._protocol.ranges import KeyRange
+from dkv._unix_time import format_timestamp_ms, to_unix_ms
 from dkv.client._history.bounds import MAX_TRIES, HistoryBounds, read_bounds
-from dkv.client._history.cuts import (
-    EMPTY_REVISION,
-    compacted_error,
-    describe_start,
-    format_time,
-    summarize,
-)
+from dkv.client._history.cuts import EMPTY_REVISION, compacted_error, describe_start, summarize
 from dkv.client._history.replay import Replay
 from dkv.client._history.scan import read_floors
 from dkv.client._procedure import Procedure
@@ -20,7 +15,7 @@ from dkv.client._results import HistoryStart
 
 def find_revision(keys: KeyRange, time: datetime, consistency: str) -> Procedure[int]:
     """Do what `Client.revision_at` describes."""
-    timestamp_ms = _to_unix_ms(time)
+    timestamp_ms = _parse_time(time)
     for tries_left in reversed(range(MAX_TRIES)):
         bounds = yield from read_bounds(keys, consistency)
         try:
@@ -36,7 +31,7 @@ def find_revision(keys: KeyRange, time: datetime, consistency: str) -> Procedure
         raise _unproved_error(timestamp_ms, start)
     # Whoever reads at that revision learns which parts of the range are cut.
     if all(floor.revision > max(result.revision, EMPTY_REVISION) for floor in result.floors):
-        raise compacted_error(format_time(timestamp_ms), start)
+        raise compacted_error(format_timestamp_ms(timestamp_ms), start)
     return result.revision
 
 
@@ -44,7 +39,7 @@ def _bisect(keys: KeyRange, timestamp_ms: int, bounds: HistoryBounds) -> Procedu
     """Return the last revision before the range's first later change, which is compacted last."""
     start = bounds.start
     if start.timestamp_ms > timestamp_ms:
-        raise compacted_error(format_time(timestamp_ms), start)
+        raise compacted_error(format_timestamp_ms(timestamp_ms), start)
     is_proved = not start or start.timestamp_ms != 0
     # The changes up to `low` are not later than the time, and those after `high` are.
     low = middle = bounds.oldest
@@ -64,18 +59,18 @@ def _bisect(keys: KeyRange, timestamp_ms: int, bounds: HistoryBounds) -> Procedu
     return revision
 
 
-def _to_unix_ms(time: datetime) -> int:
+def _parse_time(time: datetime) -> int:
     if not hasattr(time, "utcoffset"):  # A test may have replaced the class `datetime`.
         raise TypeError(f"`time` must be a datetime, not {type(time).__name__}")
     if time.utcoffset() is None:
         raise Invalid(Code.BAD_REQUEST, "`time` has no time zone; give it one, such as UTC")
-    return max((time - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1), 0)
+    return max(to_unix_ms(time), 0)
 
 
 def _unproved_error(timestamp_ms: int, start: HistoryStart) -> Compacted:
     message = (
-        f"cannot tell which revision was current at {format_time(timestamp_ms)}, because the times "
-        "of the oldest changes are unknown (they come from etcd); give a revision"
+        f"cannot tell which revision was current at {format_timestamp_ms(timestamp_ms)}, because "
+        "the times of the oldest changes are unknown (they come from etcd); give a revision"
     )
     if start:
         message += f". Also, {describe_start(start)}"

@@ -8,12 +8,11 @@ the claim into it, and the requester withdraws it by deleting it. Only one of th
 """
 
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import datetime
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dkv import lowlevel
 from dkv._compat import timers
 from dkv._pause import Pause, begin_pause, encode_pause, parse_pause
 from dkv._schedule_record import parse_attempt
@@ -24,6 +23,7 @@ from dkv.recipes._base import (
     RetryPause,
     check_seconds,
     name_prefix,
+    read_now,
     require_async_client,
     to_text,
 )
@@ -78,7 +78,7 @@ class AsyncScheduleControl:
         Returns:
             The status. If there is no such task, its `outcome` is "missing".
         """
-        return await self._read_status(self._now())
+        return await self._read_status(read_now(self._kv))
 
     async def check(
         self, *, max_overdue: float = DEFAULT_MAX_OVERDUE_S, max_duration: float | None = None
@@ -102,7 +102,7 @@ class AsyncScheduleControl:
         check_seconds("max_overdue", max_overdue)
         if max_duration is not None:
             check_seconds("max_duration", max_duration)
-        now = self._now()  # After the read, its delay would count against the schedule.
+        now = read_now(self._kv)  # After the read, its delay would count against the schedule.
         status = await self._read_status(now)
         return ScheduleHealth(status, tuple(find_problems(status, now, max_overdue, max_duration)))
 
@@ -124,7 +124,7 @@ class AsyncScheduleControl:
         """
         while True:
             stored = await self._read()
-            now = self._now()
+            now = read_now(self._kv)
             current = stored.controls.active_pause(now)
             pause = begin_pause(now, duration, current)
             if written := await self._write_pause(pause, stored, is_new=current is None):
@@ -142,7 +142,7 @@ class AsyncScheduleControl:
         """
         while True:
             stored = await self._read()
-            now = self._now()
+            now = read_now(self._kv)
             if (current := stored.controls.active_pause(now)) is None:
                 return False
             if await self._write_pause(replace(current, until=now), stored, is_new=False):
@@ -186,9 +186,6 @@ class AsyncScheduleControl:
 
     def _mark_change(self) -> Do:
         return Do.put(self._prefix + CONTROL_MARKER, b"")
-
-    def _now(self) -> datetime:
-        return datetime.fromtimestamp(lowlevel.wall_time(self._kv), UTC)
 
     async def _read_status(self, now: datetime) -> ScheduleStatus:
         read = build_status_read(self._prefix, now)

@@ -21,6 +21,7 @@ from msgspec import Meta, Struct
 from dkv import lowlevel
 from dkv._compat import timers
 from dkv._errors import before_write
+from dkv._stored_json import decode_or_none
 from dkv.client import AsyncClient, Do, If, RequestError
 from dkv.recipes._base import AsyncBackgroundRecipe, RetryPause, to_bytes
 from dkv.recipes._permit import wait_for_change
@@ -132,11 +133,8 @@ class EntryList(AsyncBackgroundRecipe):
         with before_write():
             outcome = await self._kv.txn(then=[Do.get(self._key)], consistency="linearizable")
         (item,) = outcome.results
-        listing = None
-        if item is not None:
-            # The next write replaces a damaged list.
-            with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
-                listing = msgspec.json.decode(item.value, type=_Listing)
+        # The next write replaces a damaged list.
+        listing = None if item is None else decode_or_none(item.value, _Listing)
         # Without a list, as after an upgrade, no entry is known to have been absent.
         if listing and not self._has_read.is_set():
             removed = listing.recently_removed(self._started_s)

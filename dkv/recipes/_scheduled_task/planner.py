@@ -1,13 +1,14 @@
 """`Planner`: decides from a task's record, its controls and the time what happens next."""
 
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from dkv._pause import Pause
 from dkv._schedule_record import Record, RunAttempt, SkippedRuns
+from dkv._unix_time import from_unix_ms
 from dkv.client import Item
 from dkv.recipes._scheduled_task.schedule import TaskSchedule
 
@@ -100,7 +101,7 @@ class Planner:
         if last := _released_trigger(record):
             return record.with_claim(replace(claim, due=last.due, requested_by=last.requested_by))
         if request := controls.request:
-            due = datetime.fromtimestamp(request.timestamp_ms / 1_000, UTC)
+            due = from_unix_ms(request.timestamp_ms)
             return record.with_claim(replace(claim, due=due, requested_by=request.author))
         if controls.active_pause(now) or now < self._next_start(record, now):
             return record

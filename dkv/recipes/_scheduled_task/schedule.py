@@ -7,9 +7,9 @@ wrong in the hour that the end of daylight saving repeats.
 from abc import ABC, abstractmethod
 from datetime import UTC, datetime, timedelta, tzinfo
 
+from dkv._unix_time import EPOCH
 from dkv.client import Code, Invalid
 
-_EPOCH = datetime.fromtimestamp(0, UTC)
 _MIN_INTERVAL_S = 0.001
 _MAX_INTERVAL_S = 1e9
 _FIELDS_WITH_SECONDS = 6
@@ -67,7 +67,7 @@ class IntervalSchedule(TaskSchedule):
 
     def next_after(self, time: datetime) -> datetime:
         """Return the first due time that is later than `time`."""
-        return time - (time - _EPOCH) % self._interval + self._interval
+        return time - (time - EPOCH) % self._interval + self._interval
 
 
 class CronSchedule(TaskSchedule):
@@ -78,7 +78,7 @@ class CronSchedule(TaskSchedule):
         self._expression = " ".join(fields)
         self.zone = _load_zone(timezone)
         self.description = f"{self._expression} ({timezone})"
-        self.next_after(_EPOCH)  # Raises if the expression is invalid.
+        self.next_after(EPOCH)  # Raises if the expression is invalid.
         has_fixed_offset = self.zone.utcoffset(None) is not None
         if seconds_first and fields[2] != "*" and not has_fixed_offset:
             raise _invalid(

@@ -7,7 +7,7 @@ cannot interrupt it between a claim and its outcome.
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import NamedTuple, TypeVar
 from weakref import WeakValueDictionary
@@ -18,6 +18,7 @@ from dkv import lowlevel
 from dkv._compat import timers
 from dkv._compat.failures import is_failure
 from dkv._schedule_record import Record, RunAttempt
+from dkv._unix_time import from_unix_ms
 from dkv.client import (
     AsyncClient,
     AsyncElection,
@@ -40,6 +41,7 @@ from dkv.recipes._base import (
     invoke,
     logger,
     name_prefix,
+    read_now,
     to_exc_info,
     to_text,
 )
@@ -195,16 +197,13 @@ class AsyncScheduledTask(AsyncDrainingRecipe, AsyncFunctionRecipe):
         self._call: asyncio.Task[RunAttempt] | None = None
         self._claim: RunAttempt | None = None  # The attempt that `_call` makes.
         # From when the schedule applies, if the record turns out to be missing or to have another.
-        self._checked_at = self._now()
+        self._checked_at = read_now(self._kv)
         # This replica's place in its own schedule, or None until it has stored that schedule.
         self._handled_until: datetime | None = None
         # How long the task has waited for its slot since its record has had this next due time.
         self._waited = timedelta()
         self._waited_for: datetime | None = None
         self._log = TaskLog(self._kv, self._description, self._planner.schedule)
-
-    def _now(self) -> datetime:
-        return datetime.fromtimestamp(lowlevel.wall_time(self._kv), UTC)
 
     def _is_waiting_for_caller(self) -> bool:
         work = self._find_calling_work()
@@ -238,7 +237,7 @@ class AsyncScheduledTask(AsyncDrainingRecipe, AsyncFunctionRecipe):
         stored = await self._store.read()
         record = stored.record
         is_returning = record is not None and await self._is_returning(record)
-        now = self._now()
+        now = read_now(self._kv)
         if record and record.handled_until > now + _MAX_CLOCK_LEAD:
             raise _ClockError(
                 now,
@@ -266,7 +265,7 @@ class AsyncScheduledTask(AsyncDrainingRecipe, AsyncFunctionRecipe):
             # A shared feed also covers the record, which spares a burst a read for each task.
             if self._own_feed or self._changes.has_changed_since(stored.store_revision):
                 return
-            self._checked_at = self._now()
+            self._checked_at = read_now(self._kv)
         await self._run_when_free(stored, record)
 
     async def _run_when_free(self, stored: StoredRecord, record: Record) -> None:
@@ -300,9 +299,9 @@ class AsyncScheduledTask(AsyncDrainingRecipe, AsyncFunctionRecipe):
         self._place = await self._wait_in_slot(slot.admit())
 
     async def _wait_in_slot(self, waiting: Awaitable[T]) -> T:
-        asked_at = self._now()
+        asked_at = read_now(self._kv)
         result = await waiting
-        self._waited += self._now() - asked_at
+        self._waited += read_now(self._kv) - asked_at
         return result
 
     def _leave_slot(self) -> None:
@@ -350,13 +349,13 @@ class AsyncScheduledTask(AsyncDrainingRecipe, AsyncFunctionRecipe):
     async def _try_turn(self, lock: AsyncElection, work: _Turn) -> bool:
         """Return False if the lock is taken."""
         place = self._place
-        asked_at = self._now()
+        asked_at = read_now(self._kv)
         permit = await lock.campaign(lowlevel.default_lock_value(self._kv), timeout=0)
         if permit is None:
             return False
         try:
             if own_key := await lock.leader():
-                locked_at = datetime.fromtimestamp(own_key.timestamp_ms / 1_000, UTC)
+                locked_at = from_unix_ms(own_key.timestamp_ms)
                 if asked_at > locked_at + _MAX_CLOCK_LEAD:
                     raise _ClockError(
                         asked_at,
@@ -365,7 +364,7 @@ class AsyncScheduledTask(AsyncDrainingRecipe, AsyncFunctionRecipe):
                 if place and not await self._wait_in_slot(place.wait_to_call()):
                     return True
                 # If the clock has jumped since, the next turn checks it again.
-                now = self._now()
+                now = read_now(self._kv)
                 if now <= locked_at + _MAX_CLOCK_LEAD and not self._is_stopping:
                     await work(permit, now)
             if place:

@@ -44,7 +44,6 @@ from dkv.recipes._work_queue.admin.listing import list_jobs
 from dkv.recipes._work_queue.admin.methods import DEFAULT_LIMIT
 from dkv.recipes._work_queue.admin.search import QueueScan
 from dkv.recipes._work_queue.admin.status import read_status
-from dkv.recipes._work_queue.admin.view import to_time
 from dkv.recipes._work_queue.feature_level import explain_level, require_level
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, hash_name, parse_crashes, parse_due
 
@@ -67,5 +66,4 @@ __all__ = [
     "read_status",
     "require_level",
     "sample_failures",
-    "to_time",
 ]

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from dkv._stored_json import decode_or_none
 from dkv.client import AsyncClient, Do, If, RequestError
 from dkv.recipes._base import TRANSIENT_ERRORS, is_out_of_space, to_bytes, to_text
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, hash_name
@@ -60,9 +61,7 @@ def describe_failure(error: BaseException) -> Reason:
 
 def parse_reason(value: bytes) -> Reason:
     """Decode a reason's key. Any other value gives an empty reason."""
-    with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
-        return msgspec.json.decode(value, type=Reason)
-    return Reason()
+    return decode_or_none(value, Reason) or Reason()
 
 
 async def read_last_reason(kv: AsyncClient, job: JobKeys) -> Reason | None:

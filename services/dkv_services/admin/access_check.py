@@ -9,11 +9,11 @@ from typing import NamedTuple
 from dkv._limits import INT_MAX
 from dkv._protocol import ops
 from dkv._protocol.ranges import end_of_prefix
+from dkv._unix_time import format_timestamp
 from dkv.client import Client
 from dkv.client._locks.contenders import contender_key
 from dkv_actors.core.kv.access import access_from_result
 from dkv_actors.core.messages.payloads import Caller
-from dkv_services.formatting.text import format_timestamp
 
 
 class CommandSpec(NamedTuple):

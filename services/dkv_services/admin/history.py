@@ -6,9 +6,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from dkv._unix_time import format_timestamp_ms, from_unix_ms
 from dkv.client import Client, Compacted, Event, HistoryStart
-from dkv.client._history.cuts import compacted_error, format_time
-from dkv_services.change_filter import ChangeFilter, to_datetime
+from dkv.client._history.cuts import compacted_error
+from dkv_services.change_filter import ChangeFilter
 
 
 class HistoryAnswer(NamedTuple):
@@ -49,10 +50,10 @@ def read_history(
     since = wanted.since_revision or 0
     until = error = None
     if wanted.until_ms is not None:
-        until = client.revision_at(name, to_datetime(wanted.until_ms), single_key=single_key)
+        until = client.revision_at(name, from_unix_ms(wanted.until_ms), single_key=single_key)
     if wanted.since_ms is not None:
         try:
-            before = to_datetime(wanted.since_ms - 1)
+            before = from_unix_ms(wanted.since_ms - 1)
             since = max(since, client.revision_at(name, before, single_key=single_key))
         except Compacted as too_old:
             error = too_old
@@ -74,11 +75,11 @@ def read_history(
         return HistoryAnswer(events)
     start = replace(start, cuts=tuple(cut for cut in start.cuts if cut.store_revision > since))
     if wanted.until_ms is not None and (until or 0) < start.store_revision:
-        error = compacted_error(format_time(wanted.until_ms), start)
+        error = compacted_error(format_timestamp_ms(wanted.until_ms), start)
     elif start.timestamp_ms and wanted.since_ms is not None:
         # The start's own time is what the notice has printed, so it is not too old.
         is_too_old = wanted.since_ms < start.timestamp_ms
-        error = compacted_error(format_time(wanted.since_ms), start) if is_too_old else None
+        error = compacted_error(format_timestamp_ms(wanted.since_ms), start) if is_too_old else None
     elif not error and (since or wanted.since_revision is not None):
         error = compacted_error(f"revision {since}", start)
     return HistoryAnswer(events, start, error)

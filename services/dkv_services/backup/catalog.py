@@ -19,7 +19,7 @@ import re
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from enum import StrEnum
 from functools import cached_property
 from hashlib import blake2b
@@ -27,10 +27,9 @@ from itertools import groupby
 from operator import attrgetter
 from typing import NamedTuple
 
+from dkv._unix_time import from_unix_ms, to_unix_ms
 from dkv_services.backup.lineage import Lineage, TermLink, parse_link
 
-_EPOCH = datetime.fromtimestamp(0, UTC)
-_MILLISECOND = timedelta(milliseconds=1)
 _RECIPIENTS_TAG_BYTES = 4
 _NUMBER = r"0|[1-9]\d{0,18}"
 _NAME = re.compile(
@@ -90,7 +89,7 @@ class BackupObject(NamedTuple):
     @property
     def name(self) -> str:
         """The object's name, relative to the repository's URL."""
-        created = _EPOCH + self.created_ms * _MILLISECOND
+        created = from_unix_ms(self.created_ms)
         suffix = f"-e{self.recipients_tag}.dkv.age" if self.is_encrypted else ".dkv"
         term = f"-t{self.term}" if self.term else ""
         min_write = f"-n{self.min_write_ms}" if self.min_write_ms else ""
@@ -128,7 +127,7 @@ def parse_name(name: str, size: int = 0) -> BackupObject | None:
         after=int(match["after"]),
         revision=int(match["revision"]),
         log_index=int(match["index"]),
-        created_ms=(created - _EPOCH) // _MILLISECOND,
+        created_ms=to_unix_ms(created),
         last_write_ms=int(match["last_write"]),
         max_write_ms=int(match["max_write"]),
         # A week's segments share a few tags, so interning them saves megabytes.

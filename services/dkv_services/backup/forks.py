@@ -6,10 +6,11 @@ production has neither changed nor restarted since it was copied, only its agent
 
 from collections.abc import Iterable
 
+from dkv._unix_time import format_timestamp_ms
 from dkv_services.backup.catalog import Timeline
 from dkv_services.backup.file_format import BackupError
 from dkv_services.backup.object_store import ObjectStore
-from dkv_services.formatting.text import format_count, format_timestamp_ms
+from dkv_services.formatting.text import format_count
 
 FORK_PROBLEM = "the timeline has forked, because its cluster was cloned or rolled back"
 FORK_ADVICE = (

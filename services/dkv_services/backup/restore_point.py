@@ -4,6 +4,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from itertools import chain, pairwise
 from typing import NamedTuple, TypeVar
 
+from dkv._unix_time import format_timestamp_ms
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.catalog import BackupObject, Kind, RestorableRange, Timeline
 from dkv_services.backup.coverage import SpanStatus, describe_missing_changes, find_spans
@@ -11,7 +12,6 @@ from dkv_services.backup.file_format import BackupError
 from dkv_services.backup.forks import FORK_PROBLEM, describe_branches
 from dkv_services.backup.object_store import StorageError
 from dkv_services.backup.repository import IdentityError, ObjectError, Repository
-from dkv_services.formatting.text import format_timestamp_ms
 
 _Result = TypeVar("_Result")
 _MAX_CANDIDATES = 8

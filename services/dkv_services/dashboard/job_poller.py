@@ -8,13 +8,12 @@ import asyncio
 import heapq
 import time
 from collections.abc import Callable, Iterable
-from datetime import UTC, datetime
 from typing import Any, Generic, TypeVar
 
-from dkv import lowlevel
 from dkv._protocol.ranges import ALL_KEYS, KeyRange
 from dkv._text.escaping import printable
 from dkv.client import AsyncClient, Compacted, Denied, Invalid, RequestError
+from dkv.recipes._base import read_now
 from dkv.recipes._scheduled_task.status import build_status_read
 from dkv.recipes._work_queue.admin.failures import sample_failures
 from dkv.recipes._work_queue.admin.listing import list_jobs
@@ -155,7 +154,9 @@ class JobPoller:
             return
         # Between its last job and its turn as an idle worker, a worker briefly has no key.
         if status.exists or (entry.row and not entry.was_missing):
-            entry.row = job_rows.build_queue_row(name, status, self._now(), self._complete_advice)
+            entry.row = job_rows.build_queue_row(
+                name, status, read_now(self._kv), self._complete_advice
+            )
         elif entry.was_missing:
             del self._queues[name]
         entry.failures = [job_rows.build_letter_row(name, letter) for letter in letters]
@@ -163,7 +164,7 @@ class JobPoller:
         entry.was_missing = not status.exists
 
     async def _read_schedules(self, names: list[bytes]) -> None:
-        now = self._now()  # After the read, its delay would count against the schedules.
+        now = read_now(self._kv)  # After the read, its delay would count against the schedules.
         try:
             outcome = await self._kv.txn(then=[build_status_read(name, now) for name in names])
         except (Denied, Invalid) as error:
@@ -187,9 +188,6 @@ class JobPoller:
         entry.due_poll = self._poll_count + _POLLS_AFTER_DENIAL
         entry.row = {"name": to_json_value(name), "problems": [printable(str(error))]}
         entry.failures = []
-
-    def _now(self) -> datetime:
-        return datetime.fromtimestamp(lowlevel.wall_time(self._kv), UTC)
 
     def _build_tables(self) -> JobTables:
         entries: list[_JobEntry[Any]] = [*self._queues.values(), *self._schedules.values()]

@@ -11,7 +11,7 @@ from dkv.recipes._scheduled_task.check import DEFAULT_MAX_OVERDUE_S, find_proble
 from dkv.recipes._work_queue.admin import check
 from dkv.recipes._work_queue.admin.failures import Failure
 from dkv_services.dashboard.payloads import FailureRow, PauseSummary, QueueRow, ScheduleRow
-from dkv_services.formatting.json_values import to_json_value, to_unix_ms
+from dkv_services.formatting.json_values import duration_to_json, time_to_json, to_json_value
 
 # Anyone who may write a record chooses its text.
 _MAX_TEXT_CHARACTERS = 400
@@ -33,8 +33,8 @@ def build_queue_row(
         "delayed": status.delayed,
         "dead": status.dead,
         "failing": status.failing,
-        "oldest_age_ms": _to_ms(status.oldest_age),
-        "longest_running_ms": _to_ms(status.longest_running),
+        "oldest_age_ms": duration_to_json(status.oldest_age),
+        "longest_running_ms": duration_to_json(status.longest_running),
     }
 
 
@@ -44,7 +44,7 @@ def build_letter_row(queue_name: bytes, letter: JobInfo) -> FailureRow:
         "name": to_json_value(queue_name),
         "job_id": _display(letter.id),
         "is_dead": True,
-        "time_ms": to_unix_ms(letter.time) or 0,
+        "time_ms": time_to_json(letter.time) or 0,
         "attempts": letter.attempts,
         "error": _display(letter.error),
         "location": _display(letter.location),
@@ -78,9 +78,9 @@ def build_schedule_row(
         "pause": _summarize_pause(status.pause),
         "schedule": _display(status.schedule or ""),
         "outcome": status.outcome,
-        "started_at_ms": to_unix_ms(last.started_at) if last else None,
+        "started_at_ms": time_to_json(last.started_at) if last else None,
         "requested_by": _display(last.requested_by) if last and last.requested_by else None,
-        "next_due_at_ms": to_unix_ms(status.next_due),
+        "next_due_at_ms": time_to_json(status.next_due),
     }
 
 
@@ -92,7 +92,7 @@ def build_attempt_rows(status: ScheduleStatus) -> list[FailureRow]:
         "name": to_json_value(to_bytes(status.name)),
         "job_id": "",
         "is_dead": False,
-        "time_ms": to_unix_ms(attempt.finished_at or attempt.started_at) or 0,
+        "time_ms": time_to_json(attempt.finished_at or attempt.started_at) or 0,
         "attempts": attempt.attempt,
         "error": _display(attempt.error or attempt.outcome),
         "location": "",
@@ -103,12 +103,8 @@ def build_attempt_rows(status: ScheduleStatus) -> list[FailureRow]:
 
 def _summarize_pause(pause: Pause | None) -> PauseSummary | None:
     return (
-        {"author": _display(pause.author), "until_ms": to_unix_ms(pause.until)} if pause else None
+        {"author": _display(pause.author), "until_ms": time_to_json(pause.until)} if pause else None
     )
-
-
-def _to_ms(seconds: float | None) -> int | None:
-    return None if seconds is None else round(seconds * 1_000)
 
 
 def _display(text: str) -> str:

@@ -3,11 +3,11 @@
 import json
 import re
 from base64 import b64decode, b64encode
+from datetime import datetime
 from json.encoder import encode_basestring
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from datetime import datetime
+from dkv._unix_time import to_unix_ms
 
 # An object that is about to be output. Its values may still contain bytes.
 JsonObject = dict[str, Any]
@@ -39,9 +39,14 @@ def to_json_value(value: Any) -> Any:
     return value
 
 
-def to_unix_ms(time: "datetime | None") -> int | None:
+def time_to_json(time: datetime | None) -> int | None:
     """Return a time as Unix milliseconds, and None as it is."""
-    return round(time.timestamp() * 1_000) if time else None
+    return to_unix_ms(time) if time else None
+
+
+def duration_to_json(seconds: float | None) -> int | None:
+    """Return a duration as milliseconds, and None as it is."""
+    return None if seconds is None else round(seconds * 1_000)
 
 
 def bytes_from_json(value: Any) -> bytes:

@@ -1,8 +1,4 @@
-"""Format numbers, times and messages for display."""
-
-import time
-
-_END_OF_YEAR_9999_S = 253_402_300_799
+"""Format numbers, durations and messages for display."""
 
 
 def format_duration(duration_us: float) -> str:
@@ -22,17 +18,6 @@ def format_size(size_bytes: int) -> str:
         if size_bytes >= unit_bytes:
             return f"{size_bytes / unit_bytes:,.1f} {unit}"
     return format_count(size_bytes, "byte")
-
-
-def format_timestamp(unix_ms: int) -> str:
-    """Format a Unix time in milliseconds as 2026-11-24T09:30:00Z, clamped to the year 9999."""
-    unix_s = min(unix_ms // 1_000, _END_OF_YEAR_9999_S)
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_s))
-
-
-def format_timestamp_ms(unix_ms: int) -> str:
-    """Like `format_timestamp`, but with milliseconds: 2026-11-24T09:30:00.250Z."""
-    return f"{format_timestamp(unix_ms).removesuffix('Z')}.{unix_ms % 1_000:03}Z"
 
 
 def format_count(count: int, singular: str, plural: str = "") -> str:

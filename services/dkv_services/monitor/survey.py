@@ -5,7 +5,7 @@ import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import partial
 from typing import Generic, Literal, NamedTuple, TypeVar
 
@@ -22,6 +22,7 @@ from dkv.recipes import (
     ScheduleHealth,
     ScheduleStatus,
 )
+from dkv.recipes._base import read_now
 from dkv.recipes._scheduled_task import DEFAULT_MAX_OVERDUE_S
 from dkv.recipes._work_queue import (
     DEFAULT_MAX_AGE_S,
@@ -192,7 +193,7 @@ class Surveyor:
 
     async def survey(self) -> SurveyResult:
         """Continue the search, and check every known name. A failure is part of the result."""
-        now = self._now()
+        now = read_now(self._kv)
         now_s = now.timestamp()
         try:
             await self._find_names(now_s)
@@ -229,7 +230,7 @@ class Surveyor:
             status = await read_status(self._kv, keys, keys.dead_letters(None))
         problems = find_queue_problems(
             status,
-            self._now(),
+            read_now(self._kv),
             self._limits.max_age_s,
             self._limits.max_job_duration_s,
             # Between two jobs, a worker briefly has no key, so it takes two surveys to be sure.
@@ -246,9 +247,6 @@ class Surveyor:
             return ScheduleHealth(ScheduleStatus("", "missing"), ())
         is_accepted = self._limits.allow_missing and health.status.outcome == "missing"
         return replace(health, problems=()) if is_accepted else health
-
-    def _now(self) -> datetime:
-        return datetime.fromtimestamp(lowlevel.wall_time(self._kv), UTC)
 
     def _log_denial(self) -> None:
         errors = []

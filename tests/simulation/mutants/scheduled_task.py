@@ -275,8 +275,8 @@ SCHEDULED_TASK = (
             Edit(
                 AsyncScheduledTask,
                 "_try_turn",
-                "own_key.timestamp_ms / 1_000",
-                "asked_at.timestamp()",
+                "from_unix_ms(own_key.timestamp_ms)",
+                "asked_at",
             ),
         ),
     ),

@@ -24,7 +24,9 @@ _UNRELATED_TO_THE_CLIENT = (
     "dkv._retry_log.",
     "dkv._running_work.",
     "dkv._schedule_record.",
+    "dkv._stored_json.",
     "dkv._text.",
+    "dkv._unix_time.",
 )
 
 

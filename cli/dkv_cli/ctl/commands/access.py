@@ -8,6 +8,7 @@ from dkv._ids import personal_role
 from dkv._prefixes import is_bare, removed_ranges
 from dkv._security.certificate import CLIENT_ROLES
 from dkv._text.escaping import quote_key
+from dkv._unix_time import format_timestamp
 from dkv.client import AccessList, RangePermission, Revocation, User
 from dkv.client._config.caller_identity import load_caller_identity
 from dkv_actors.core.kv.access import BUILT_IN_ROLES
@@ -35,7 +36,6 @@ from dkv_services.admin.access_rules import (
     role_permissions,
 )
 from dkv_services.formatting.json_values import JsonObject
-from dkv_services.formatting.text import format_timestamp
 
 Prefixes = tuple[bytes, ...]
 

@@ -12,6 +12,7 @@ from click.core import ParameterSource
 from dkv._host.files import exists
 from dkv._ids import check_user_name
 from dkv._security.identity import AUTHORITY_KEY_FILE
+from dkv._unix_time import format_timestamp
 from dkv.client import Client, RequestError, User
 from dkv.client._config.caller_identity import CallerIdentity, load_caller_identity
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
@@ -31,7 +32,6 @@ from dkv_services.admin.revocations import (
 from dkv_services.certs.advice import dir_flag
 from dkv_services.certs.directory import ADMIN
 from dkv_services.certs.revocation_file import read_revocation_file, read_revocations
-from dkv_services.formatting.text import format_timestamp
 
 _dir_option = click.option(
     "--dir",

@@ -22,7 +22,7 @@ from dkv_cli.ctl.pauses import (
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_result, print_rows
 from dkv_cli.parameter_types import BYTES, DURATION, KEY
-from dkv_services.formatting.json_values import JsonObject, to_unix_ms
+from dkv_services.formatting.json_values import JsonObject, time_to_json
 from dkv_services.formatting.text import format_count
 
 _COLUMNS = ("name", "last_run", "next_due", "schedule")
@@ -168,7 +168,7 @@ def run(global_options: GlobalOptions, name: bytes, timeout: float | None) -> No
         started = control.run(timeout=timeout)
     result = {
         "name": name,
-        "due_at_ms": to_unix_ms(started.due),
+        "due_at_ms": time_to_json(started.due),
         "requested_by": started.requested_by,
         "host": started.host,
     }
@@ -192,7 +192,7 @@ def _status_to_json(status: ScheduleStatus) -> JsonObject:
         "name": to_bytes(status.name),
         "schedule": status.schedule,
         "outcome": status.outcome,
-        "next_due_at_ms": to_unix_ms(status.next_due),
+        "next_due_at_ms": time_to_json(status.next_due),
         "last_run": _attempt_to_json(status.last_run) if status.last_run else None,
         "pause": pause_to_json(status.pause) if status.pause else None,
     }
@@ -200,11 +200,11 @@ def _status_to_json(status: ScheduleStatus) -> JsonObject:
 
 def _attempt_to_json(attempt: RunAttempt) -> JsonObject:
     return {
-        "due_at_ms": to_unix_ms(attempt.due),
+        "due_at_ms": time_to_json(attempt.due),
         "attempt": attempt.attempt,
         "host": attempt.host,
-        "started_at_ms": to_unix_ms(attempt.started_at),
-        "finished_at_ms": to_unix_ms(attempt.finished_at),
+        "started_at_ms": time_to_json(attempt.started_at),
+        "finished_at_ms": time_to_json(attempt.finished_at),
         "error": attempt.error,
         "requested_by": attempt.requested_by,
     }

@@ -9,6 +9,7 @@ from rich.filesize import decimal
 
 from dkv._errors import Misconfigured
 from dkv._host.output_files import is_stdout
+from dkv._unix_time import format_timestamp
 from dkv_actors.core.kv.access import access_summary
 from dkv_cli.backup_options import URL, encryption_options, identity_option, resolve_recipients
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
@@ -30,7 +31,7 @@ from dkv_services.backup.snapshot_files import (
 )
 from dkv_services.etcd.snapshot.detection import open_backup
 from dkv_services.formatting.json_values import JsonObject
-from dkv_services.formatting.text import format_count, format_timestamp
+from dkv_services.formatting.text import format_count
 
 
 @click.group(cls=CtlGroup)

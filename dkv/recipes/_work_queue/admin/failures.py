@@ -1,12 +1,11 @@
 """Reads the latest errors of failing jobs, without searching for those jobs."""
 
 import heapq
-from contextlib import suppress
 from typing import NamedTuple
 
-import msgspec
 from msgspec import Struct
 
+from dkv._stored_json import decode_or_none
 from dkv.client import AsyncClient, Page
 from dkv.recipes._base import to_text
 from dkv.recipes._work_queue.dead_letters import Reason, parse_reason
@@ -49,9 +48,8 @@ def parse_failures(queue: QueueKeys, reasons: Page) -> list[Failure]:
     failures = []
     for item in reasons.items:
         # If this is a dead-letter queue, its letters' reasons have no `attempt`, and are left out.
-        with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
-            value = item.value or b""
-            attempt = msgspec.json.decode(value, type=_RetryFields).attempt
+        if fields := decode_or_none(item.value, _RetryFields):
             job_id = to_text(item.key.removeprefix(queue.reasons))
-            failures.append(Failure(job_id, item.timestamp_ms, attempt, parse_reason(value)))
+            reason = parse_reason(item.value or b"")
+            failures.append(Failure(job_id, item.timestamp_ms, fields.attempt, reason))
     return failures

@@ -5,11 +5,12 @@ from typing import Literal
 
 from msgspec import Struct
 
+from dkv._unix_time import from_unix_ms
 from dkv.client import Item
 from dkv.recipes._base import to_text
-from dkv.recipes._work_queue.admin.view import seconds_since, to_time
+from dkv.recipes._work_queue.admin.view import seconds_since
 from dkv.recipes._work_queue.dead_letters import INTERRUPTED, Reason, parse_reason
-from dkv.recipes._work_queue.keys import WAITING_CLAIM, JobKeys, QueueKeys
+from dkv.recipes._work_queue.keys import MAX_DUE_MS, WAITING_CLAIM, JobKeys, QueueKeys
 
 JobState = Literal["running", "waiting", "delayed", "dead"]
 
@@ -66,11 +67,11 @@ def describe_job(
     if not claim or not claim.lease:
         assert item
         state = "delayed" if (job.due_ms or 0) > now_ms else "waiting"
-        time = to_time(waiting_since_ms(job, item))
+        time = from_unix_ms(waiting_since_ms(job, item))
     elif claim.value != WAITING_CLAIM:
         state = "running"
         host = to_text(claim.value or b"")
-        time = to_time(claim.timestamp_ms)
+        time = from_unix_ms(claim.timestamp_ms)
         duration = seconds_since(claim.timestamp_ms, now_ms)
     return JobInfo(
         to_text(job.id),
@@ -94,7 +95,8 @@ def describe_letter(
         to_text(letter.id),
         "dead",
         letter.dead_attempts,
-        to_time(reason.time_ms or item.timestamp_ms),
+        # Any time zone must be able to show the time of a damaged reason.
+        from_unix_ms(min(max(reason.time_ms or item.timestamp_ms, 0), MAX_DUE_MS)),
         reason.host,
         reason.error,
         reason.location,

@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 from msgspec.structs import replace
 
 from dkv.client import AsyncClient, Code, Invalid, Item
+from dkv.lowlevel import KeyRange
 from dkv.recipes._base import check_count
 from dkv.recipes._work_queue.admin.job_info import (
     JobInfo,
@@ -18,7 +19,7 @@ from dkv.recipes._work_queue.admin.job_info import (
     waiting_since_ms,
 )
 from dkv.recipes._work_queue.admin.locate import locate_jobs
-from dkv.recipes._work_queue.admin.view import PAGE_KEYS, KeySpan, QueueView
+from dkv.recipes._work_queue.admin.view import PAGE_KEYS, QueueView, first_page
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys
 
 JobSelection = JobState | Literal["failing"]
@@ -100,12 +101,12 @@ async def _find_delayed(view: QueueView, limit: int) -> list[_Found]:
 async def _find_failing(view: QueueView, limit: int) -> list[_Found]:
     """Find the jobs that have a reason, in the order of their ids."""
     prefix = view.keys.reasons
-    start, end = KeySpan.under(prefix)
+    start, end = KeyRange.under(prefix)
     jobs: list[JobKeys] = []
     # A reason outlives a job that is deleted by hand, so one page may not suffice.
     while len(jobs) < limit:
         count = min(limit, PAGE_KEYS)
-        read = KeySpan(start, end).read(keys_only=True, limit=count, revision=view.revision)
+        read = first_page(KeyRange(start, end), keys_only=True, limit=count, revision=view.revision)
         (page,) = await view.read([read])
         job_ids = [item.key.removeprefix(prefix) for item in page.items]
         located = await locate_jobs(view.kv, view.keys, job_ids, view.revision)
@@ -135,23 +136,23 @@ async def _find_last_letters(
     view: QueueView, queue: QueueKeys, lane: bytes, limit: int
 ) -> list[JobKeys]:
     """Return the last letters of a lane that are not another queue's."""
-    span = KeySpan.under(lane)
+    span = KeyRange.under(lane)
     letters: list[JobKeys] = []
     while len(letters) < limit:
         start = await _skip_to_tail(view, span, lane)
         tail: deque[JobKeys] = deque(maxlen=min(limit - len(letters), 2**31 - 1))
-        async for item in view.scan(KeySpan(start, span.end), keys_only=True, limit=PAGE_KEYS):
+        async for item in view.scan(KeyRange(start, span.end), keys_only=True, limit=PAGE_KEYS):
             letter = JobKeys(queue, lane, item.key[len(lane) :])
             if view.keys.owns(letter) is not False:
                 tail.append(letter)
         letters[:0] = tail
         if start == span.start:
             break
-        span = KeySpan(span.start, start)
+        span = KeyRange(span.start, start)
     return letters
 
 
-async def _skip_to_tail(view: QueueView, span: KeySpan, lane: bytes) -> bytes:
+async def _skip_to_tail(view: QueueView, span: KeyRange, lane: bytes) -> bytes:
     """Return a key from which a span has not many more than `_TAIL_KEYS` keys, if it can.
 
     Keys can be listed only forwards. But positions start with a revision, and counting is cheap.
@@ -160,13 +161,13 @@ async def _skip_to_tail(view: QueueView, span: KeySpan, lane: bytes) -> bytes:
     low, high = 0, view.revision + 1
     with suppress(ValueError):
         high = int(span.end.removeprefix(lane), 16)
-    (page,) = await view.read([span.read(count_only=True, revision=view.revision)])
+    (page,) = await view.read([first_page(span, count_only=True, revision=view.revision)])
     count = page.count
     while count > 2 * _TAIL_KEYS and high - low > 1:
         steps = range(low, high, -(-(high - low) // _SEARCH_WIDTH))[1:]
-        tails = [KeySpan(b"%b%016x" % (lane, step), span.end) for step in steps]
+        tails = [KeyRange(b"%b%016x" % (lane, step), span.end) for step in steps]
         pages = await view.read(
-            each.read(count_only=True, revision=view.revision) for each in tails
+            first_page(each, count_only=True, revision=view.revision) for each in tails
         )
         for step, tail, page in zip(steps, tails, pages, strict=True):
             if page.count < _TAIL_KEYS:

@@ -3,9 +3,11 @@
 from contextlib import suppress
 
 from dkv.client import AsyncClient, Compacted, Do, Item
+from dkv.lowlevel import KeyRange
+from dkv.recipes._base import read_now_ms
 from dkv.recipes._work_queue.admin.job_info import JobInfo, describe_job, describe_letter
 from dkv.recipes._work_queue.admin.locate import could_be_id, locate_jobs
-from dkv.recipes._work_queue.admin.view import KeySpan, parse_dead_letter_queues, read_now_ms
+from dkv.recipes._work_queue.admin.view import first_page, parse_dead_letter_queues
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys
 
 
@@ -53,5 +55,5 @@ async def _read_job(
 
 
 def _read_value(job: JobKeys, values: bool, revision: int | None = None) -> Do:
-    span = KeySpan(job.job, job.job + b"\0")
-    return span.read(keys_only=not values, full=True, revision=revision)
+    span = KeyRange.only(job.job)
+    return first_page(span, keys_only=not values, full=True, revision=revision)

@@ -3,13 +3,12 @@
 import builtins
 from collections.abc import Sequence
 
-from dkv import lowlevel
 from dkv._compat import timers
 from dkv._errors import before_write
 from dkv._limits import INT_MAX
 from dkv._pause import Pause
 from dkv.client import AsyncClient, Code, Invalid
-from dkv.recipes._base import Key, check_count, check_seconds, to_bytes
+from dkv.recipes._base import Key, check_count, check_seconds, read_now, to_bytes
 from dkv.recipes._work_queue.admin.bulk import JobReport
 from dkv.recipes._work_queue.admin.cancel import cancel_jobs
 from dkv.recipes._work_queue.admin.check import (
@@ -26,7 +25,6 @@ from dkv.recipes._work_queue.admin.pause import pause_queue, resume_queue
 from dkv.recipes._work_queue.admin.search import find_queues
 from dkv.recipes._work_queue.admin.status import QueueStatus, read_status
 from dkv.recipes._work_queue.admin.triage import Triage
-from dkv.recipes._work_queue.admin.view import to_time
 from dkv.recipes._work_queue.keys import QueueKeys
 
 DEFAULT_LIMIT = 100
@@ -250,7 +248,7 @@ class AsyncQueueAdmin:
         if max_duration is not None:
             check_seconds("max_duration", max_duration)
         status = await (self.status() if allow_missing else self._read_settled_status())
-        now = to_time(round(lowlevel.wall_time(self._kv) * 1_000))
+        now = read_now(self._kv)
         problems = find_problems(status, now, max_age, max_duration, allow_missing=allow_missing)
         return QueueHealth(status, tuple(problems))
 

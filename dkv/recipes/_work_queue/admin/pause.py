@@ -4,24 +4,21 @@ Resuming overwrites the key with a pause that has ended by every host's clock. I
 tells `check` since when the workers have had the chance to catch up.
 """
 
-from datetime import UTC, datetime
-
-from dkv import lowlevel
 from dkv._pause import Pause, begin_pause, encode_pause, parse_pause
+from dkv._unix_time import EPOCH
 from dkv.client import AsyncClient, Do, If, Rejected
-from dkv.recipes._base import is_out_of_space
-from dkv.recipes._work_queue.admin.view import to_time
+from dkv.recipes._base import is_out_of_space, read_now
 from dkv.recipes._work_queue.feature_level import explain_level, require_level
 from dkv.recipes._work_queue.keys import QueueKeys
 
-_ENDED = encode_pause(Pause(to_time(0), to_time(0)))
+_ENDED = encode_pause(Pause(EPOCH, EPOCH))
 
 
 async def pause_queue(kv: AsyncClient, queue: QueueKeys, duration: float | None) -> Pause:
     """Begin a pause, or replace the end of the current one."""
     while True:
         item = await kv.get(queue.pause, consistency="linearizable")
-        pause = begin_pause(_now(kv), duration, parse_pause(item) if item else None)
+        pause = begin_pause(read_now(kv), duration, parse_pause(item) if item else None)
         is_unchanged = If.mod_revision(queue.pause) == (item.mod_revision if item else 0)
         with explain_level(f"pause queue {queue.name!r}"):
             outcome = await kv.txn(
@@ -36,7 +33,7 @@ async def resume_queue(kv: AsyncClient, queue: QueueKeys) -> bool:
     """End the pause, and return whether there was one."""
     while True:
         item = await kv.get(queue.pause, consistency="linearizable")
-        if item is None or not parse_pause(item).is_active(_now(kv)):
+        if item is None or not parse_pause(item).is_active(read_now(kv)):
             return False
         is_unchanged = If.mod_revision(queue.pause) == item.mod_revision
         try:
@@ -48,7 +45,3 @@ async def resume_queue(kv: AsyncClient, queue: QueueKeys) -> bool:
             outcome = await kv.txn([is_unchanged], [Do.delete(queue.pause)])
         if outcome:
             return True
-
-
-def _now(kv: AsyncClient) -> datetime:
-    return datetime.fromtimestamp(lowlevel.wall_time(kv), UTC)

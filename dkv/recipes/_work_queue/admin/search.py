@@ -5,9 +5,10 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from dkv.client import AsyncClient, Invalid, Item
+from dkv.lowlevel import KeyRange
 from dkv.recipes._base import Key, to_bytes
 from dkv.recipes._work_queue.admin.status import QueueStatus, read_status
-from dkv.recipes._work_queue.admin.view import PAGE_KEYS, KeySpan
+from dkv.recipes._work_queue.admin.view import PAGE_KEYS
 from dkv.recipes._work_queue.keys import QueueKeys
 
 _FIRST_PAGE_KEYS = 64
@@ -32,7 +33,7 @@ async def find_queues(kv: AsyncClient, prefix: Key) -> list[QueueStatus]:
 
 
 async def _find_candidates(kv: AsyncClient, folder: bytes) -> list[QueueKeys]:
-    scan = QueueScan(kv, *(KeySpan.under(folder) if folder else (b"", b"")))
+    scan = QueueScan(kv, *KeyRange.under(folder))
     queues: dict[str, QueueKeys] = {}
     while not scan.is_done:
         queues |= {queue.name: queue for queue in (await scan.read_page()).queues}
@@ -82,11 +83,11 @@ class QueueScan:
             name, separator, rest = item.key.partition(b"/.")
             # No queue's name contains the separator.
             if separator and (queue := _parse_queue(name, item.key)):
-                start = KeySpan.under(queue.all).end
+                start = KeyRange.under(queue.all).end
                 owner = queue.default_origin
                 found.queues.append(owner if owner and owner.all >= self._first else queue)
             elif b"/" in rest:
-                start = KeySpan.under(item.key[: item.key.index(b"/", len(name) + 1) + 1]).end
+                start = KeyRange.under(item.key[: item.key.index(b"/", len(name) + 1) + 1]).end
             else:
                 found.others.append(item)
         self._start = start

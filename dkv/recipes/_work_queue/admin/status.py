@@ -6,11 +6,13 @@ from msgspec import Struct
 
 from dkv._limits import MAX_KEY_BYTES
 from dkv._pause import Pause, parse_pause
+from dkv._unix_time import from_unix_ms
 from dkv.client import AsyncClient, Denied
+from dkv.lowlevel import KeyRange
 from dkv.recipes._base import to_text
 from dkv.recipes._work_queue.admin.failures import SAMPLE_SIZE, parse_failures
 from dkv.recipes._work_queue.admin.job_info import waiting_since_ms
-from dkv.recipes._work_queue.admin.view import PAGE_KEYS, KeySpan, QueueView, seconds_since, to_time
+from dkv.recipes._work_queue.admin.view import PAGE_KEYS, QueueView, first_page, seconds_since
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, parse_due, parse_id
 
 
@@ -71,15 +73,19 @@ async def read_status(kv: AsyncClient, keys: QueueKeys, dead_letters: QueueKeys)
     groups = [
         view.waiting_spans,
         [view.later],
-        [KeySpan.under(lane) for lane in default.lanes],
-        [KeySpan.under(keys.reasons)],
+        [KeyRange.under(lane) for lane in default.lanes],
+        [KeyRange.under(keys.reasons)],
     ]
-    locks = [KeySpan.under(lock + b"/") for lock in keys.worker_folders]
+    locks = [KeyRange.under(lock + b"/") for lock in keys.worker_folders]
     results = iter(
         await view.read(
-            [span.read(count_only=True, revision=view.revision) for each in groups for span in each]
-            + [span.read(**view.unclaimed_options(1)) for span in view.waiting_spans]
-            + [span.read(keys_only=True, revision=view.revision) for span in locks]
+            [
+                first_page(span, count_only=True, revision=view.revision)
+                for each in groups
+                for span in each
+            ]
+            + [first_page(span, **view.unclaimed_options(1)) for span in view.waiting_spans]
+            + [first_page(span, keys_only=True, revision=view.revision) for span in locks]
         )
     )
     ready, later, dead, reasons = [sum(next(results).count for _span in each) for each in groups]
@@ -136,8 +142,10 @@ async def _sample_reasons(view: QueueView, count: int) -> tuple[int, list[int]]:
     """
     if not count:
         return 0, []
-    span = KeySpan.under(view.keys.reasons)
-    (page,) = await view.read([span.read(limit=SAMPLE_SIZE, full=True, revision=view.revision)])
+    span = KeyRange.under(view.keys.reasons)
+    (page,) = await view.read(
+        [first_page(span, limit=SAMPLE_SIZE, full=True, revision=view.revision)]
+    )
     failures = parse_failures(view.keys, page)
     if len(failures) < len(page.items):
         count = min(count, len(failures))
@@ -153,7 +161,7 @@ async def _count_letters(view: QueueView, queue: QueueKeys) -> int:
     """Count the letters in a custom dead-letter queue. Only their keys tell whose they are."""
     count = 0
     for lane in queue.lanes:
-        async for item in view.scan(KeySpan.under(lane), keys_only=True, limit=PAGE_KEYS):
+        async for item in view.scan(KeyRange.under(lane), keys_only=True, limit=PAGE_KEYS):
             letter = JobKeys(queue, lane, item.key[len(lane) :])
             count += view.keys.owns(letter) is not False
     return count
@@ -174,6 +182,6 @@ def _split_pause(view: QueueView) -> tuple[Pause | None, datetime | None]:
     if view.pause is None:
         return None, None
     pause = parse_pause(view.pause)
-    if pause.until is None or pause.is_active(to_time(view.now_ms)):
+    if pause.until is None or pause.is_active(from_unix_ms(view.now_ms)):
         return pause, None
-    return None, max(pause.until, to_time(view.pause.timestamp_ms))  # See pause.py.
+    return None, max(pause.until, from_unix_ms(view.pause.timestamp_ms))  # See pause.py.

@@ -5,10 +5,11 @@ from typing import NamedTuple
 
 from dkv import lowlevel
 from dkv.client import AsyncClient, Code, Do, If, Item, Outcome, Rejected
+from dkv.lowlevel import KeyRange
 from dkv.recipes._work_queue.admin.append import build_append
 from dkv.recipes._work_queue.admin.bulk import JobReport, ReportBuilder, SkipCause, in_batches
 from dkv.recipes._work_queue.admin.locate import locate_jobs
-from dkv.recipes._work_queue.admin.view import KeySpan, parse_dead_letter_queues, read_keys
+from dkv.recipes._work_queue.admin.view import parse_dead_letter_queues, read_keys
 from dkv.recipes._work_queue.feature_level import explain_level
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys
 
@@ -83,7 +84,7 @@ class Triage:
 
         The pages are not read at that revision, which might be compacted meanwhile.
         """
-        start, end = KeySpan.under(lane)
+        start, end = KeyRange.under(lane)
         while True:
             page = await self._kv.page(
                 start=start,

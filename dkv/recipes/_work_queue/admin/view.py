@@ -1,46 +1,23 @@
 """`QueueView`: reads a queue as of one revision."""
 
-import math
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
-from dkv import lowlevel
 from dkv.client import AsyncClient, Do, Invalid, Item, Page
+from dkv.lowlevel import KeyRange
+from dkv.recipes._base import read_now_ms
 from dkv.recipes._work_queue.keys import WAITING_CLAIM, JobKeys, QueueKeys, encode_due
 
 PAGE_KEYS = 10_000
 MAX_BRANCH_OPERATIONS = 128
 # With the longest keys, a request for more would be too large.
 _MAX_REQUESTED_KEY_BYTES = 128 * 1024
-_EPOCH = datetime.fromtimestamp(0, UTC)
 
 
-class KeySpan(NamedTuple):
-    """The keys from `start` up to, but excluding, `end`."""
-
-    start: bytes
-    end: bytes
-
-    @classmethod
-    def under(cls, prefix: bytes) -> Self:
-        """Return the keys below a prefix that ends with "/" or "."."""
-        return cls(prefix, prefix[:-1] + bytes([prefix[-1] + 1]))
-
-    def read(self, **options: Any) -> Do:
-        """Return an operation that reads the first page."""
-        return Do.list(start=self.start, end=self.end, **options)
-
-
-def to_time(unix_ms: int) -> datetime:
-    """Convert a stored time. One that no job can have is replaced by the nearest that it can."""
-    return _EPOCH + timedelta(milliseconds=min(max(unix_ms, 0), 16**11))
-
-
-def read_now_ms(kv: AsyncClient) -> int:
-    """Return this host's Unix time."""
-    return math.floor(lowlevel.wall_time(kv) * 1_000)
+def first_page(span: KeyRange, **options: Any) -> Do:
+    """Return an operation that reads the first page of a range."""
+    return Do.list(start=span.start, end=span.end, **options)
 
 
 def seconds_since(unix_ms: int, now_ms: int) -> float:
@@ -71,7 +48,7 @@ async def read_keys(
     start = 0
     while start < len(keys):
         # Unlike a `get`, a `list` does not fail once the response is full.
-        reads = [KeySpan(key, key + b"\0").read(**options) for key in keys[start : start + count]]
+        reads = [first_page(KeyRange.only(key), **options) for key in keys[start : start + count]]
         items: list[Item | None] = []
         for page in (await kv.txn(then=reads, consistency="linearizable")).results:
             if page.token and not page.items:
@@ -104,8 +81,8 @@ class QueueView:
         self.keys = keys
         self.now_ms = read_now_ms(kv)
         boundary = keys.delayed + encode_due(self.now_ms + 1)
-        self.due = KeySpan(keys.delayed, boundary)
-        self.later = KeySpan(boundary, KeySpan.under(keys.delayed).end)
+        self.due = KeyRange(keys.delayed, boundary)
+        self.later = KeyRange(boundary, KeyRange.under(keys.delayed).end)
         self.revision = 0
         self.pause: Item | None = None
         self.stuck_position: bytes | None = None
@@ -118,12 +95,12 @@ class QueueView:
     async def open(cls, kv: AsyncClient, keys: QueueKeys, dead_letters: QueueKeys) -> Self:
         """Read the pause, the stuck job, the claims, and the names of the dead-letter queues."""
         view = cls(kv, keys)
-        claims = KeySpan.under(keys.claims)
+        claims = KeyRange.under(keys.claims)
         reads = [
             Do.get(keys.pause),
             Do.get(keys.stuck),
             Do.list(keys.dead_letter_names),
-            claims.read(full=True, limit=PAGE_KEYS),
+            first_page(claims, full=True, limit=PAGE_KEYS),
         ]
         outcome = await kv.txn(then=reads, consistency="linearizable")
         view.revision = outcome.store_revision
@@ -138,9 +115,9 @@ class QueueView:
         return view
 
     @property
-    def waiting_spans(self) -> tuple[KeySpan, KeySpan, KeySpan]:
+    def waiting_spans(self) -> tuple[KeyRange, KeyRange, KeyRange]:
         """The keys of the jobs that are waiting unless they are claimed."""
-        return KeySpan.under(self.keys.jobs), KeySpan.under(self.keys.queued), self.due
+        return KeyRange.under(self.keys.jobs), KeyRange.under(self.keys.queued), self.due
 
     @property
     def longest_running_first(self) -> list[bytes]:
@@ -157,7 +134,7 @@ class QueueView:
         return {item.key: item async for items in batches for item in items if item}
 
     async def scan(
-        self, span: KeySpan, first: Page | None = None, **options: Any
+        self, span: KeyRange, first: Page | None = None, **options: Any
     ) -> AsyncIterator[Item]:
         """Yield all keys of a span. `first` is its first page, if that has been read."""
         if first is not None:
@@ -171,7 +148,7 @@ class QueueView:
             yield item
 
     async def scan_unclaimed(
-        self, span: KeySpan, limit: int, first: Page | None = None
+        self, span: KeyRange, limit: int, first: Page | None = None
     ) -> list[tuple[JobKeys, Item]]:
         """Return the first jobs of a span that no lease holds, without their values."""
         found: list[tuple[JobKeys, Item]] = []

@@ -7,7 +7,7 @@ import math
 
 from dkv import lowlevel
 from dkv.client import AsyncClient
-from dkv.recipes._base import logger
+from dkv.recipes._base import logger, read_now_ms
 
 MAX_SKEW_MS = 60_000
 _WARNING_INTERVAL_S = 600
@@ -41,7 +41,7 @@ class QueueClock:
 
     def local_ms(self) -> int:
         """Return this host's Unix time."""
-        return math.floor(lowlevel.wall_time(self._kv) * 1_000)
+        return read_now_ms(self._kv)
 
     def now_ms(self) -> int:
         """Return this host's Unix time, or the leader's if they are far apart."""

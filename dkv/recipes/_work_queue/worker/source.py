@@ -6,11 +6,11 @@ due. While there are both kinds, they take turns to go first.
 
 import math
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from typing import NamedTuple
 
 from dkv import lowlevel
 from dkv._pause import Pause, parse_pause
+from dkv._unix_time import from_unix_ms, to_unix_ms
 from dkv.client import Compare, If, Item
 from dkv.lowlevel import TakeResult, ops
 from dkv.recipes._work_queue.keys import encode_due, parse_due
@@ -54,9 +54,7 @@ class JobSource:
     @property
     def is_paused(self) -> bool:
         """Whether the queue was paused when it was last seen, and that pause has not run out."""
-        return self._pause is not None and self._pause.is_active(
-            datetime.fromtimestamp(self._clock.now_ms() / 1_000, UTC)
-        )
+        return self._pause is not None and self._pause.is_active(from_unix_ms(self._clock.now_ms()))
 
     @property
     def has_same_pause(self) -> Compare:
@@ -124,7 +122,7 @@ class JobSource:
     @property
     def _pause_end_ms(self) -> int:
         until = self._pause.until if self._pause else None
-        return round(until.timestamp() * 1_000) if until else 0
+        return to_unix_ms(until) if until else 0
 
 
 def wake_time(due_ms: int) -> float:

@@ -25,12 +25,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from dkv import lowlevel
 from dkv._limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH
 from dkv._pause import parse_pause
 from dkv._text.advice import format_command, quote_argument
 from dkv._text.escaping import escape
+from dkv._unix_time import from_unix_ms
 from dkv.client import AsyncClient, Code, Do, If, Invalid, Uncertain
+from dkv.recipes._base import read_now_ms
 from dkv.recipes._work_queue import (
     JobKeys,
     QueueKeys,
@@ -38,7 +39,6 @@ from dkv.recipes._work_queue import (
     explain_level,
     place_imported,
     require_level,
-    to_time,
 )
 from dkv_services.admin.import_export.queue_progress import ImportHistory, Verdict, progress_prefix
 from dkv_services.admin.import_export.queue_source import SourceJob, SourceQueue
@@ -137,13 +137,13 @@ class QueueImporter:
         if not (value := self._source.read_pause()):
             return
         key = self._queue.pause
-        now_ms = round(lowlevel.wall_time(self._kv) * 1_000)
+        now_ms = read_now_ms(self._kv)
         pause = parse_pause(_SourcePause(value, "", now_ms))
-        if not pause.is_active(to_time(now_ms)):
+        if not pause.is_active(from_unix_ms(now_ms)):
             return
         item = await self._kv.get(key, consistency="linearizable")
-        is_later = item and to_time(item.timestamp_ms) >= pause.since
-        if is_later or (item and parse_pause(item).is_active(to_time(now_ms))):
+        is_later = item and from_unix_ms(item.timestamp_ms) >= pause.since
+        if is_later or (item and parse_pause(item).is_active(from_unix_ms(now_ms))):
             return
         is_unchanged = If.mod_revision(key) == (item.mod_revision if item else 0)
         if self._options.dry_run or await self._kv.txn([is_unchanged], [Do.put(key, value)]):

@@ -25,6 +25,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
+from dkv._stored_json import decode_or_none
 from dkv._text.escaping import quote_key
 from dkv.client import Code, Invalid, Item
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, hash_name
@@ -178,14 +179,13 @@ class ImportHistory:
 
 
 def _parse_progress(item: Item) -> QueueProgress:
-    try:
-        return msgspec.json.decode(item.value or b"", type=QueueProgress)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    if (progress := decode_or_none(item.value, QueueProgress)) is None:
         raise Invalid(
             Code.BAD_REQUEST,
             f"the progress key {quote_key(item.key)} is damaged, so an earlier import's jobs could "
             "be added again; revert it, or delete it to accept that",
-        ) from None
+        )
+    return progress
 
 
 def _find_lane(job: JobKeys) -> int:

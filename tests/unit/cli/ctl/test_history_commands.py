@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
+from dkv._unix_time import format_timestamp_ms
 from dkv.client import Client
-from dkv.client._history.cuts import format_time
 from dkv.testing import MemoryCluster
 from dkv_cli.exit_codes import Exit
 from dkv_cli.time_types import LOCAL_TIME, REVISION_OR_TIME
@@ -36,7 +36,7 @@ def ctl() -> Iterator[Ctl]:
 
 def at(ctl: Ctl, revision: int, offset_ms: int = 0) -> str:
     (event,) = ctl.kv.history_prefix("", since_revision=revision - 1, until_revision=revision)
-    return format_time(event.timestamp_ms + offset_ms)
+    return format_timestamp_ms(event.timestamp_ms + offset_ms)
 
 
 def revisions(ctl: Ctl, options: str) -> list[int]:
