@@ -728,8 +728,9 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         effect = "ignores"
         if failure.key in self._loaded_state().blocking_keys:
             effect = "cannot start with" if self._cannot_start else "is held back by"
+        log = logger.debug if failure.is_internal else logger.warning
         # Log only the error's type, because the messages of pydantic and `int` quote their input.
-        logger.warning(
+        log(
             "%s %s the invalid value of %r at revision %d (%s); store a valid value",
             self._description,
             effect,

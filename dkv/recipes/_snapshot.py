@@ -18,6 +18,7 @@ from dkv._errors import DkvError
 from dkv._running_work import NameFilter, classify_version
 from dkv._text.missing_attribute import MissingAttribute
 from dkv.client import Event
+from dkv.client._locks.contenders import parse_lock_name
 from dkv.recipes._base import to_text
 
 _INSTANCE_ID = re.compile(rb"/[0-9a-f]{16}\Z")
@@ -224,12 +225,14 @@ class DecodeFailure(NamedTuple):
         revision: The revision of the put.
         error: What `decode` raised. Anything but an `Exception` is the cause of a `RuntimeError`.
         error_name: The name of the type that `decode` raised.
+        is_internal: Whether the key belongs to a queue, a lock or a schedule, so nobody can fix it.
     """
 
     key: str
     revision: int
     error: Exception
     error_name: str
+    is_internal: bool
 
 
 class _Draft(Generic[T]):
@@ -364,14 +367,14 @@ class StateBuilder(Generic[T]):
         if not self._errors.has_value(key, encoded):
             self._errors.set(key, None)
             if not self._values.has_value(key, encoded):
-                self._decode_value(key, encoded, event.mod_revision)
+                self._decode_value(key, encoded, event)
         # Even if the value is the same, the key may have gained or lost a lease.
         if self._is_strict and self._errors.get(key) and _is_setting(self._prefix, event):
             self._blocking_keys.add(key)
         else:
             self._blocking_keys.discard(key)
 
-    def _decode_value(self, key: str, encoded: bytes, revision: int) -> None:
+    def _decode_value(self, key: str, encoded: bytes, event: Event) -> None:
         try:
             self._values.set(key, CacheEntry(encoded, self._decode(encoded)))
         except BaseException as raised:
@@ -381,7 +384,18 @@ class StateBuilder(Generic[T]):
             _drop_tracebacks(raised)
             error = _as_exception(raised)
             self._errors.set(key, CacheEntry(encoded, error))
-            self.failures.append(DecodeFailure(key, revision, error, type(raised).__name__))
+            name = type(raised).__name__
+            is_internal = _is_internal(self._prefix, event)
+            self.failures.append(DecodeFailure(key, event.mod_revision, error, name, is_internal))
+
+
+def _is_internal(prefix: bytes, event: Event) -> bool:
+    """Return True for running work, except instances, whose values the application chooses."""
+    return bool(
+        NameFilter(prefix).leaves_alone(event.key)
+        or parse_lock_name(event.key, event.lease)
+        or classify_version(event) == "schedule"
+    )
 
 
 def _is_setting(prefix: bytes, event: Event) -> bool:

@@ -1,9 +1,10 @@
 """A running cache keeps its last valid snapshot while a setting is invalid."""
 
 import json
+from unittest.mock import patch
 
 from dkv.client import Do
-from dkv.recipes import Registration
+from dkv.recipes import Registration, _cache
 from dkv.recipes._base import invoke
 from tests.support.waiting import async_wait_until
 from tests.unit.dkv.recipes.either_client import Application, with_either_client
@@ -72,6 +73,18 @@ async def test_running_work_never_holds_it_back(app: Application) -> None:
     app.admin.put("app/override", "x", ttl=600)
     await invoke(cache.sync)
     assert cache.stale
+
+
+@with_either_client
+async def test_jobs_and_locks_cause_no_warning(app: Application) -> None:
+    errors = []
+    cache = await app.start("Cache", "app/", decode=int, on_error=lambda key, _: errors.append(key))
+    with patch.object(_cache.logger, "warning") as warning:
+        app.admin.put("app/queue/.jobs/1", "job")
+        with app.admin.lock("app/lock", ttl=600), Registration(app.admin, "app/web", "x", ttl=600):
+            await invoke(cache.sync)
+            await async_wait_until(lambda: len(errors) == 3, "the cache has rejected all three")
+    assert [call.args[3].partition("/")[0] for call in warning.call_args_list] == ["web"]
 
 
 @with_either_client
