@@ -316,7 +316,7 @@ class AsyncWatch:
 
     @property
     def cursor(self) -> bytes:
-        """The position after the last returned event, from which a new watch can resume."""
+        """The position after the last returned event. `Watch.cursor` says how to resume from it."""
         # Another thread may be in `_buffer`, which adds events and then advances the position. Read
         # the position first. In the opposite order, this could see empty buffers and then the
         # advanced position, and return a cursor that skips the new events.

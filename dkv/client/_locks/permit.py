@@ -50,6 +50,9 @@ class AsyncPermit(ABC):
     def held(self) -> Compare:
         """A transaction condition that is true only while the permit is held.
 
+        Use it to fence writes to dkv itself, as in `kv.txn([permit.held], [...])`. It expands to
+        at most three compares, which count toward the limit of 128 per transaction.
+
         Raises:
             LeaseLost: The permit belongs to the parent process.
         """
