@@ -14,11 +14,8 @@ from dkv._protocol.ranges import ALL_KEYS, KeyRange
 from dkv._text.escaping import printable
 from dkv.client import AsyncClient, Compacted, Denied, Invalid, RequestError
 from dkv.recipes._base import read_now
-from dkv.recipes._scheduled_task.status import build_status_read
-from dkv.recipes._work_queue.admin.failures import sample_failures
-from dkv.recipes._work_queue.admin.listing import list_jobs
-from dkv.recipes._work_queue.admin.status import read_status
-from dkv.recipes._work_queue.keys import QueueKeys
+from dkv.recipes._scheduled_task import build_status_read
+from dkv.recipes._work_queue import QueueKeys, list_jobs, read_status, sample_failures
 from dkv_services.admin.monitoring.name_search import FoundNames, NameSearch
 from dkv_services.admin.readable_ranges import fetch_readable_ranges
 from dkv_services.dashboard import job_rows
@@ -26,7 +23,7 @@ from dkv_services.dashboard.model import ClusterModel
 from dkv_services.dashboard.payloads import FailureRow, JobTables, QueueRow, ScheduleRow
 from dkv_services.formatting.json_values import to_json_value
 
-MAX_JOB_ROWS = 200
+MAX_TABLE_ROWS = 200
 MAX_FAILURES_SHOWN = 20
 QUEUES_PER_POLL = 20
 SCHEDULES_PER_POLL = 200
@@ -40,7 +37,7 @@ _POLLS_AFTER_DENIAL = 60
 RowT = TypeVar("RowT", QueueRow, ScheduleRow)
 
 
-class _JobEntry(Generic[RowT]):
+class _PolledRecipe(Generic[RowT]):
     """What is known about a queue or a schedule.
 
     Attributes:
@@ -71,8 +68,8 @@ class JobPoller:
         """Forget everything, because the client may now read other ranges."""
         self._ranges = ranges
         self._search = NameSearch(self._kv, ranges)
-        self._queues: dict[bytes, _JobEntry[QueueRow]] = {}
-        self._schedules: dict[bytes, _JobEntry[ScheduleRow]] = {}
+        self._queues: dict[bytes, _PolledRecipe[QueueRow]] = {}
+        self._schedules: dict[bytes, _PolledRecipe[ScheduleRow]] = {}
         self._has_loaded = False
 
     async def run(self, model: ClusterModel) -> None:
@@ -114,8 +111,8 @@ class JobPoller:
 
     def _discard_rows(self) -> None:
         """Keep only the names, so that an outdated state is never shown."""
-        self._queues = {name: _JobEntry() for name in self._queues}
-        self._schedules = {name: _JobEntry() for name in self._schedules}
+        self._queues = {name: _PolledRecipe() for name in self._queues}
+        self._schedules = {name: _PolledRecipe() for name in self._schedules}
         self._has_loaded = False
 
     async def _find_names(self) -> None:
@@ -124,11 +121,11 @@ class JobPoller:
             await self._search.step(found)
         finally:
             for name in found.queues:
-                self._queues.setdefault(name, _JobEntry())
+                self._queues.setdefault(name, _PolledRecipe())
             for name in found.schedules:
-                self._schedules.setdefault(name, _JobEntry())
+                self._schedules.setdefault(name, _PolledRecipe())
 
-    def _select_due(self, entries: dict[bytes, _JobEntry[RowT]], count: int) -> list[bytes]:
+    def _select_due(self, entries: dict[bytes, _PolledRecipe[RowT]], count: int) -> list[bytes]:
         due = (name for name, entry in entries.items() if entry.due_poll <= self._poll_count)
         return heapq.nsmallest(count, due, key=lambda name: entries[name].due_poll)
 
@@ -182,7 +179,7 @@ class JobPoller:
             if status.outcome == "missing":
                 del self._schedules[name]
 
-    def _record_refusal(self, name: bytes, entry: _JobEntry[RowT], error: RequestError) -> None:
+    def _record_refusal(self, name: bytes, entry: _PolledRecipe[RowT], error: RequestError) -> None:
         if isinstance(error, Denied) and not self._is_restricted:
             raise error
         entry.due_poll = self._poll_count + _POLLS_AFTER_DENIAL
@@ -190,15 +187,15 @@ class JobPoller:
         entry.failures = []
 
     def _build_tables(self) -> JobTables:
-        entries: list[_JobEntry[Any]] = [*self._queues.values(), *self._schedules.values()]
+        entries: list[_PolledRecipe[Any]] = [*self._queues.values(), *self._schedules.values()]
         self._has_loaded |= self._search.is_complete and all(each.due_poll for each in entries)
         failures = (failure for entry in entries for failure in entry.failures)
         queues = _sort_rows(self._queues.items())
         schedules = _sort_rows(self._schedules.items())
         return {
-            "queues": queues[:MAX_JOB_ROWS],
+            "queues": queues[:MAX_TABLE_ROWS],
             "queue_count": len(queues),
-            "schedules": schedules[:MAX_JOB_ROWS],
+            "schedules": schedules[:MAX_TABLE_ROWS],
             "schedule_count": len(schedules),
             "failures": heapq.nlargest(MAX_FAILURES_SHOWN, failures, lambda row: row["time_ms"]),
             "is_loading": not self._has_loaded,
@@ -206,7 +203,7 @@ class JobPoller:
         }
 
 
-def _sort_rows(entries: Iterable[tuple[bytes, _JobEntry[RowT]]]) -> list[RowT]:
+def _sort_rows(entries: Iterable[tuple[bytes, _PolledRecipe[RowT]]]) -> list[RowT]:
     """Return the rows with problems, the paused ones, and the others, each group by name."""
     rows = {name: entry.row for name, entry in entries if entry.row}
     order = sorted((not row["problems"], not row.get("pause"), name) for name, row in rows.items())

@@ -7,9 +7,13 @@ from dkv._pause import Pause
 from dkv._text.escaping import escape
 from dkv.recipes import JobInfo, QueueStatus, ScheduleStatus
 from dkv.recipes._base import to_bytes
-from dkv.recipes._scheduled_task.check import DEFAULT_MAX_OVERDUE_S, find_problems
-from dkv.recipes._work_queue.admin import check
-from dkv.recipes._work_queue.admin.failures import Failure
+from dkv.recipes._scheduled_task import DEFAULT_MAX_OVERDUE_S, find_schedule_problems
+from dkv.recipes._work_queue import (
+    DEFAULT_MAX_AGE_S,
+    DEFAULT_MAX_DURATION_S,
+    Failure,
+    find_queue_problems,
+)
 from dkv_services.dashboard.payloads import FailureRow, PauseSummary, QueueRow, ScheduleRow
 from dkv_services.formatting.json_values import duration_to_json, time_to_json, to_json_value
 
@@ -21,8 +25,8 @@ def build_queue_row(
     name: bytes, status: QueueStatus, now: datetime, complete_advice: Callable[[str], str]
 ) -> QueueRow:
     """Describe a queue, with the problems that `dkvctl queue check` finds by default."""
-    problems = check.find_problems(
-        status, now, check.DEFAULT_MAX_AGE_S, check.DEFAULT_MAX_DURATION_S, allow_missing=True
+    problems = find_queue_problems(
+        status, now, DEFAULT_MAX_AGE_S, DEFAULT_MAX_DURATION_S, allow_missing=True
     )
     return {
         "name": to_json_value(name),
@@ -70,7 +74,7 @@ def build_schedule_row(
     status: ScheduleStatus, now: datetime, complete_advice: Callable[[str], str]
 ) -> ScheduleRow:
     """Describe a schedule, with the problems that `dkvctl schedule check` finds by default."""
-    problems = find_problems(status, now, DEFAULT_MAX_OVERDUE_S, None)
+    problems = find_schedule_problems(status, now, DEFAULT_MAX_OVERDUE_S, None)
     last = None if status.outcome == "skipped" else status.last_run
     return {
         "name": to_json_value(to_bytes(status.name)),

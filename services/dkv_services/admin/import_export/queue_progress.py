@@ -28,7 +28,7 @@ from msgspec import Meta, Struct
 from dkv._stored_json import decode_or_none
 from dkv._text.escaping import quote_key
 from dkv.client import Code, Invalid, Item
-from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, hash_name
+from dkv.recipes._work_queue import JobKeys, QueueKeys, hash_name
 from dkv_services.admin.import_export.queue_source import strip_due
 
 MAX_FINGERPRINTS = 256

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from dkv._host.files import FileError
 from dkv._limits import MIB
 from dkv.client import Invalid
-from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, hash_name, parse_crashes, parse_due
+from dkv.recipes._work_queue import JobKeys, QueueKeys, hash_name, parse_crashes, parse_due
 from dkv_services.admin.import_export.source_items import KeyMapping, KeyValue
 
 _MAX_BUFFERED_BYTES = 4 * MIB

@@ -222,7 +222,10 @@ def test_many_schedules_are_read_in_turns_and_failures_come_first(kv: Client, vi
     tables = [viewer.poll() for _ in range(1_000 // job_poller.SCHEDULES_PER_POLL)][-1]
     assert viewer.txn_count == 25
     assert names(tables, "schedules")[:2] == ["cron/0999", "cron/0000"]
-    assert (len(tables["schedules"]), tables["schedule_count"]) == (job_poller.MAX_JOB_ROWS, 1_000)
+    assert (len(tables["schedules"]), tables["schedule_count"]) == (
+        job_poller.MAX_TABLE_ROWS,
+        1_000,
+    )
 
 
 def test_only_the_jobs_view_receives_the_tables() -> None:
