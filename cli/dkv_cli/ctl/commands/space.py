@@ -5,6 +5,7 @@ import time
 import click
 
 from dkv._limits import MAX_SPACE_DEPTH
+from dkv._protocol import ops
 from dkv._protocol.long_history import Floor
 from dkv.client import Denied, NodeStatus
 from dkv_actors.core.limits import KEY_OVERHEAD_BYTES
@@ -109,7 +110,9 @@ def _describe_file_sizes(status: NodeStatus) -> str:
     versions = format_count(state_machine.history_versions, "version")
     history = f"{versions}, {format_size(state_machine.history_bytes)}"
     message += f"; recent history starts at revision {state_machine.compact_revision} ({history})"
-    if limit := state_machine.long_history_bytes_max:
+    if status.consensus.feature_level < (level := ops.Changes.kind.level):
+        message += f"; no long history before feature level {level}"
+    elif limit := state_machine.long_history_bytes_max:
         used = format_size(state_machine.long_history_bytes)
         message += f"; long history uses {used} of {format_size(limit)}"
     return message

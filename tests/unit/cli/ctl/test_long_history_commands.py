@@ -3,9 +3,12 @@
 import re
 from collections.abc import Iterator
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
+from dkv.client import Client
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.commands import compact
 from dkv_cli.exit_codes import CommandError, Exit
@@ -68,6 +71,13 @@ def test_df_shows_how_far_each_folder_reaches(ctl: Ctl) -> None:
     assert re.search("long history uses [1-9].* of 64", ctl.run("df").stderr)
     ctl.run("compact 3")
     assert starts("df c/") == {"c/": [3, None], "c/locks/": [6, None]}
+
+
+def test_df_promises_no_long_history_below_its_level(ctl: Ctl) -> None:
+    status = ctl.kv.status()
+    status = replace(status, consensus=replace(status.consensus, feature_level=7))
+    with patch.object(Client, "status", return_value=status):
+        assert "no long history before feature level 8" in ctl.run("df").stderr
 
 
 def test_compact_says_when_it_discards_the_long_history(ctl: Ctl) -> None:
