@@ -21,7 +21,6 @@ from dkv._errors import (
     after_change,
     before_write,
 )
-from dkv._text.escaping import quote_key
 from dkv._limits import DEFAULT_LIST_LIMIT
 from dkv._prefixes import check_not_empty
 from dkv._protocol import ops
@@ -30,6 +29,7 @@ from dkv._protocol.ranges import KeyRange
 from dkv._protocol.results import Item, SpaceRow, add_space
 from dkv._protocol.status import ClusterInfo, NodeStatus
 from dkv._protocol.txn import TxnBody
+from dkv._text.escaping import quote_key
 from dkv.client import _txn as txn
 from dkv.client._concurrency.callbacks import client_logger
 from dkv.client._engine import calls
