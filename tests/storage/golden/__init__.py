@@ -15,7 +15,7 @@ those of the release that introduced them.
     repository.zip          An encrypted continuous backup (see sample_repository.py).
     repository.json         Its expected contents. repository.identity is the key that decrypts it.
 
-    credentials.tar.gz      A CA's directory, a bundle and contexts (see sample_user_files.py).
+    credentials.tar.gz      A CA's directory, a bundle and contexts (see user_files/).
     rotation.tar.gz         A CA's directory during a rotation.
     queue.tar.gz            A data directory with a job in each state. queue.json has their ids.
     queue_options.json      Unique, delayed, running and crashing jobs, dead letters, and pauses.
@@ -23,6 +23,10 @@ those of the release that introduced them.
     import_progress.json    What the import of that export has recorded.
     import_refusal.json     An import of refused_job.jsonl, whose job's unique name was taken.
     stuck_job.json          A job that could not move to its dead-letter queue.
+    queue_failures.json     Failing jobs, one that waits to become a dead letter, and given-up ones.
+    queue_rerun.json        A running unique job, for which a put has asked for another run.
+    process_worker.json     A worker of two queues, and the jobs whose processes have ended.
+    django_tasks.json       Django's tasks in each state, and their results.
     schedules.json          The records of scheduled tasks.
     schedule_controls.json  Their pauses, and a triggered run.
     schedule_work.json      A request that waits, and a run in progress after a failed one.

@@ -23,7 +23,7 @@ from tests.storage.golden import (
     peer_messages,
     sample_node,
     sample_repository,
-    sample_user_files,
+    user_files,
 )
 from tests.support.compatibility.releases import CURRENT, RELEASES, is_released
 from tests.support.host.isolation import isolated
@@ -79,7 +79,7 @@ def _record_node_files(directory: Path) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         contents = sample_repository.record_repository(Path(scratch), directory)
     _write_json(directory / "repository.json", contents)
-    script = [sys.executable, "-P", sample_user_files.__file__, directory, *sample_user_files.PARTS]
+    script = [sys.executable, "-m", user_files.__name__, directory]
     if (result := subprocess.run(script, capture_output=True, text=True)).returncode:
         sys.exit(result.stderr)
 

@@ -1,6 +1,5 @@
-"""The credentials, queues, schedules and locks that earlier releases have stored open, whole."""
+"""The credentials, schedules and locks that earlier releases have stored open, whole."""
 
-import gzip
 import json
 import tarfile
 import time
@@ -9,40 +8,24 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 
-from dkv._protocol import ops
 from dkv._schedule_record import parse_record
 from dkv._security.identity import load_identity
 from dkv._security.trust_file import load_trust
 from dkv.client._config.bundle import load_bundle
 from dkv.client._config.contexts import Context, all_contexts
-from dkv.recipes import Discovery, ReadWriteLock, ScheduledTask, WorkQueue
+from dkv.recipes import Discovery, ReadWriteLock, ScheduledTask
 from dkv.recipes._scheduled_task.entry_list import _Listing
 from dkv.recipes._scheduled_task.status import parse_statuses
 from dkv.testing import MemoryCluster
-from dkv_cli.exit_codes import Exit
 from dkv_services.certs.directory import CertificateDirectory
 from dkv_services.certs.rotation import rotate
 from dkv_services.certs.x509_files import X509Issuer
-from tests.storage.golden import sample_node
-from tests.storage.golden.sample_user_files import (
-    DAY_S,
-    DUE,
-    ENDPOINT,
-    IMPORTED_JOBS,
-    PASSPHRASE,
-    beat,
-    locks,
-)
-from tests.support.client.memory_ctl import Ctl
-from tests.support.compatibility.releases import RELEASES
-from tests.support.processes.cluster import Cluster
-from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
-
-
-def samples(name):
-    files = sorted(RELEASES.glob(f"*/{name}"))
-    assert files
-    return pytest.mark.parametrize("sample", files, ids=[file.parent.name for file in files])
+from tests.storage.golden.user_files.credentials import ENDPOINT, PASSPHRASE
+from tests.storage.golden.user_files.holders import locks
+from tests.storage.golden.user_files.recording import DAY_S
+from tests.storage.golden.user_files.schedules import beat
+from tests.support.compatibility.releases import samples
+from tests.support.waiting import wait_until
 
 
 def read_files(directory):
@@ -58,24 +41,6 @@ def credentials(sample, tmp_path):
             path.write_bytes(tar.extractfile(member).read())
             path.chmod(member.mode)
     return tmp_path
-
-
-@pytest.fixture
-def memory():
-    with MemoryCluster() as cluster:
-        yield cluster
-
-
-@pytest.fixture
-def kv(sample, memory):
-    """A client of a cluster that has the keys from `save_keys`."""
-    kv = memory.client(timeout=WAIT_TIMEOUT_S)
-    saved = json.loads(sample.read_text())
-    for lease in set(saved["leases"].values()):
-        kv.execute(ops.LeaseGrant(lease, DAY_S * 1000))
-    for key, value in saved["keys"].items():
-        kv.put(key, value, lease=saved["leases"].get(key))
-    return kv
 
 
 @pytest.mark.ci
@@ -137,130 +102,6 @@ def test_contexts_have_their_settings(credentials, monkeypatch):
     files = (f"/sample/certs/{name}" for name in ("admin.cert", "admin.key", "trust"))
     admin = Context("admin", (ENDPOINT,), *files)
     assert all_contexts() == ([admin, Context("web", (), bundle="/sample/web.dkvkey")], "admin")
-
-
-@pytest.mark.ci
-@samples("queue.tar.gz")
-def test_jobs_keep_their_order_ids_and_failures(sample, tmp_path):
-    ids = json.loads(sample.with_name("queue.json").read_text())
-
-    def drain(queue):
-        jobs = []
-        while job := queue.claim(timeout=0):
-            with job:
-                assert job.id == ids[job.text]
-                jobs.append((job.text, job.attempt, job.interrupted))
-        return jobs
-
-    with Cluster(tmp_path, size=1, secure=False) as cluster:
-        sample_node.extract_directory(sample, cluster.data_dir("n1"))
-        cluster.start()
-        cluster.wait_serving()
-        with cluster.client() as kv:
-            queue = WorkQueue(kv, "emails", max_attempts=2)
-            assert drain(queue) == [
-                ("interrupted", 1, True),
-                ("retried", 2, False),
-                ("waiting", 1, False),
-            ]
-            assert queue.count() == 1
-            [delayed] = queue.list("delayed")
-            assert (delayed.id, delayed.attempts) == (ids["delayed"], 1)
-            if sample.parent.name.startswith("1."):  # There, the delay is a lease.
-                for lease in list(kv.leases()):
-                    kv.lease_revoke(lease)
-                assert drain(WorkQueue(kv, "emails")) == [("delayed", 2, False)]
-            assert drain(queue.dead_letters) == [("dead", 1, False)]
-
-
-@samples("queue_options.json")
-def test_queue_stays_paused_until_it_is_resumed(kv):
-    queue = WorkQueue(kv, "emails")
-    assert queue.status().pause.until is None
-    assert queue.claim(timeout=0) is None
-    assert queue.resume()
-    with queue.claim(timeout=0) as job:
-        # Of its three interruptions, only the last counts as a failure.
-        assert (job.text, job.attempt, job.interrupted) == ("crashing", 2, True)
-
-
-@samples("queue_options.json")
-def test_ended_pause_and_running_job_are_recognized(kv):
-    queue = WorkQueue(kv, "resumed")
-    [running] = queue.list()
-    assert (running.state, "(pid " in running.host) == ("running", True)
-    queue.put("next")
-    with queue.claim(timeout=0) as job:
-        assert job.text == "next"
-
-
-@samples("queue_options.json")
-def test_unique_and_delayed_jobs_keep_their_names_and_times(kv):
-    queue = WorkQueue(kv, "emails")
-    jobs = {job.value: job for job in queue.list(values=True)}
-    assert [(value, job.state) for value, job in jobs.items()] == [
-        (b"crashing", "waiting"),
-        (b"unique", "waiting"),
-        (b"delayed", "delayed"),
-        (b"delayed and unique", "delayed"),
-    ]
-    assert jobs[b"delayed"].time == jobs[b"delayed and unique"].time == DUE
-    for name, value in {"first name": b"unique", "second name": b"delayed and unique"}.items():
-        assert queue.put("again", unique=name) == jobs[value].id
-        assert queue.cancel(jobs[value].id)
-        assert queue.put("again", unique=name) != jobs[value].id
-
-
-@samples("queue_options.json")
-def test_dead_letters_keep_their_queue_and_reason(kv):
-    queue = WorkQueue(kv, "emails")
-    letters = queue.list("dead", values=True)
-    assert sorted(letter.value for letter in letters) == [b"dead", b"dead elsewhere"]
-    for letter in letters:
-        assert (letter.attempts, letter.error, letter.is_unmarked) == (1, "KeyError", False)
-        assert letter.location.endswith(" in record_queue_options")
-        assert "(pid " in letter.host
-    queue.retry(all=True)
-    assert {letter.id for letter in letters} <= {job.id for job in queue.list("waiting")}
-
-
-@samples("import_progress.json")
-def test_import_remembers_the_jobs_that_it_has_added(sample, memory, kv, tmp_path):
-    def run_import(content, code=Exit.OK):
-        (tmp_path / "input").write_bytes(content)
-        return Ctl(memory).run(f"import {tmp_path / 'input'}", code).stderr
-
-    queue = WorkQueue(kv, "emails")
-    export = gzip.decompress(sample.with_name("queue_export.jsonl.gz").read_bytes())
-    jobs = [line for line in export.splitlines(keepends=True) if b"/.jobs/" in line]
-    run_import(export)
-    # Out of order, the first jobs are known by their fingerprints, and the last are in doubt.
-    run_import(b"".join(jobs[1:10]))
-    assert "--doubtful-jobs" in run_import(jobs[-1], Exit.FAILED)
-    run_import(b"".join(jobs))  # Another source, whose jobs are known by their digest.
-    assert queue.count() == 0
-    kv.delete_prefix("emails/.imports/")
-    run_import(export)
-    status = queue.status()
-    assert (status.waiting, status.delayed) == (IMPORTED_JOBS + 1, 1)
-
-
-@samples("import_refusal.json")
-def test_import_adds_a_refused_job_once_its_name_is_free(sample, memory, kv):
-    queue = WorkQueue(kv, "emails")
-    for expected in (b"holder", b"refused"):
-        [job] = queue.list(values=True)
-        assert job.value == expected
-        queue.cancel(job.id)
-        Ctl(memory).run(f"import {sample.with_name('refused_job.jsonl')}")
-    assert queue.count() == 0
-
-
-@samples("stuck_job.json")
-def test_stuck_job_is_reported(kv):
-    queue = WorkQueue(kv, "emails")
-    [job] = queue.list()
-    assert queue.status().stuck_job == job.id
 
 
 @samples("schedules.json")
