@@ -5,7 +5,7 @@ their own, such as DKV_PORT. So only a name that is one slip from an unset setti
 slips would already turn DKV_PORT into DKV_HOST.
 
 Many container images read a secret from the file in NAME_FILE. dkv does not, so such a name is
-refused in the same way.
+refused in the same way. So is NAME_PATH, if the setting is a path or a secret.
 """
 
 import operator
@@ -54,6 +54,9 @@ PATH_SETTINGS = (
     *_names("DKVCTL_", "BUNDLE CERTS CERT KEY CACERT CERTS_DIR"),
     *_names("DKV_", "DATA_DIR CERTS ETCD_CERT ETCD_KEY ETCD_CLIENT_CA BACKUP_IDENTITY"),
     *(name for name in DKV_SETTINGS if name.endswith("_FILE")),
+)
+_PATH_OR_SECRET = frozenset(
+    (*PATH_SETTINGS, "DKV_BACKUP_RECIPIENT", "DKVCTL_PASSPHRASE", "DKVCTL_DASHBOARD_SECRET")
 )
 # `dkvctl watch` sets DKV_KEY for its command. Nothing else that dkv sets resembles a setting.
 _KNOWN_NAMES = frozenset((*DKVCTL_SETTINGS, *DKV_SETTINGS, "DKV_KEY"))
@@ -109,6 +112,11 @@ def _refuse_lookalikes(
 ) -> None:
     """Raise if a variable resembles a key of `spellings` whose value, a setting, is unset."""
     file_spellings = {f"{right}FILE": setting for right, setting in spellings.items()}
+    file_spellings |= {
+        f"{right}PATH": setting
+        for right, setting in spellings.items()
+        if setting in _PATH_OR_SECRET
+    }
     for name in filter(_may_be_misspelt, variables):
         typed = _normalize(name)
         direct_matches = _find_matches(typed, spellings)

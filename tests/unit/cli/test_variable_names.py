@@ -51,6 +51,7 @@ def run(program: click.Command, args: str, **variables: str) -> str:
         ("dkvctl_cert", "DKVCTL_CERT"),
         ("DKVCTL_BACKUP_RECIPIENT", "DKV_BACKUP_RECIPIENT"),
         ("DKVCTL_BUNDLE_FILE", "DKVCTL_BUNDLE"),
+        ("DKVCTL_BUNDLE_PATH", "DKVCTL_BUNDLE"),
         ("DKV_ETCD_KEYFILE", "DKV_ETCD_KEY"),
         ("DKV_BACKUP_IDENTITY_FILES", "DKV_BACKUP_IDENTITY"),
     ],
@@ -79,6 +80,7 @@ def test_every_setting_with_file_after_it_is_refused(settings: tuple[str, ...]) 
     [
         ("DKVCTL_PASSPHRASE_FILE", "set DKVCTL_PASSPHRASE to the value itself .* name$"),
         ("DKV_BACKUP_RECIPIENTS_FILE", "set DKV_BACKUP_RECIPIENT to .*, or pass --recipients-file"),
+        ("DKV_BACKUP_RECIPIENTS_PATH", "set DKV_BACKUP_RECIPIENT to .*, or pass --recipients-file"),
     ],
 )
 def test_file_is_not_advised_as_a_value(name: str, advice: str) -> None:
@@ -101,7 +103,7 @@ def test_variables_of_kubernetes_and_other_programs_are_harmless() -> None:
     links = ("PORT", "SERVICE_HOST", "SERVICE_PORT", "PORT_3000_TCP")
     check(*(f"{service}_{link}" for service in services for link in links))
     check("DEV_HOST", "KV_NAME", "DB_HOST", "DKV_TIMEOUT", "DKV_BUNDLE", "_DKVCTL_COMPLETE")
-    check("AKV_NAME", "DAV_HOST")
+    check("AKV_NAME", "DAV_HOST", "DKV_PATH", "DKV_HOST_PATH")
 
 
 @pytest.mark.ci
