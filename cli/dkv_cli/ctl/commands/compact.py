@@ -47,10 +47,10 @@ def compact(
 ) -> None:
     """Erase the history before REVISION, or all but the last --keep revisions.
 
-    Nodes compact by themselves, so use this only to get rid of old values. It also discards the
-    long history, so no earlier change can be reverted. Current keys and values are kept, and space
-    is reclaimed in the background. Reads at earlier revisions then fail with the error `compacted`,
-    including lists and backups already in progress.
+    Nodes compact by themselves, so use this only to get rid of old values. Without --prefix, it
+    discards the long history of all keys, so no earlier change can be reverted. Current keys and
+    values are kept, and space is reclaimed in the background. Reads at earlier revisions then fail
+    with the error `compacted`, including lists and backups already in progress.
 
     \b
     Example:
