@@ -8,7 +8,7 @@ prints a last report only if they pass.
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from subprocess import Popen
 from typing import Any
@@ -17,10 +17,10 @@ import msgspec
 
 from dkv import __version__
 from dkv.client import Client, Do
-from dkv.recipes import WorkQueue
 from dkv_services.check.linearizability.recorder import Recorder
 from tests.support.workload import native
 from tests.support.workload.checks import Hold
+from tests.support.workload.recipes import RecipeLoad, WorkLog
 from tests.support.workload.runner import LOCK_TTL_S, TIMEOUT_S, Workload
 
 PYTHON_ARGUMENTS = ("-P", "-m", "tests.support.workload.process")
@@ -37,7 +37,7 @@ class Settings(msgspec.Struct):
         watches: Whether the first client also watches the store.
         contends: Whether the first client also contends for the workload's lock.
         own_lock: The name of a further lock, which the first client must never lose.
-        queue: The name of a work queue that the first client uses.
+        works: Whether the first client also runs a `RecipeLoad`.
     """
 
     clients: list[dict[str, Any]]
@@ -45,7 +45,7 @@ class Settings(msgspec.Struct):
     watches: bool = False
     contends: bool = False
     own_lock: str | None = None
-    queue: str | None = None
+    works: bool = False
 
 
 class Report(msgspec.Struct):
@@ -55,8 +55,7 @@ class Report(msgspec.Struct):
     acknowledged_puts: dict[str, str]
     errors: list[str]
     holds: list[Hold]
-    added_jobs: list[str]
-    finished_jobs: list[str]
+    work: WorkLog
     longest_write_gap_s: float
 
 
@@ -118,14 +117,13 @@ def workload_in(process: Popen[str], settings: Settings) -> Iterator[WorkloadPro
             process.kill()
 
 
-def _print_report(workload: Workload, since_ns: int) -> None:
+def _print_report(workload: Workload, work: WorkLog, since_ns: int) -> None:
     report = Report(
         client_version=__version__,
         acknowledged_puts=workload.acknowledged_puts(),
         errors=[repr(error) for error in workload.errors],
         holds=workload.holds,
-        added_jobs=workload.added_jobs,
-        finished_jobs=workload.finished_jobs,
+        work=work,
         longest_write_gap_s=workload.longest_write_gap_s(since_ns),
     )
     print(msgspec.json.encode(report).decode(), flush=True)
@@ -146,19 +144,22 @@ def _main() -> None:
             [Recorder(client, number) for number, client in enumerate(clients)],
             watchers=[partial(native.watch, kv)] * 2 if settings.watches else [],
             contenders=[partial(native.hold_lock, kv)] if settings.contends else [],
-            queue=WorkQueue(kv, settings.queue) if settings.queue else None,
             max_pause_s=settings.max_pause_s,
         )
         stack.enter_context(workload)
+        recipes = RecipeLoad(kv)
+        if settings.works:
+            stack.enter_context(recipes.running())
         since_ns = 0
         for _line in sys.stdin:
-            workload.wait_for_progress()
+            with recipes.expecting_progress() if settings.works else nullcontext():
+                workload.wait_for_progress()
             if settings.own_lock:
                 outcome = kv.txn([permit.held], [Do.put("guarded", settings.own_lock)])
                 assert outcome.succeeded, f"the lock {settings.own_lock} was lost"
-            _print_report(workload, since_ns)
+            _print_report(workload, recipes.log, since_ns)
             since_ns = time.perf_counter_ns()
-    _print_report(workload, since_ns)
+    _print_report(workload, recipes.log, since_ns)
 
 
 if __name__ == "__main__":

@@ -11,8 +11,7 @@ from secrets import token_hex
 from threading import Event, Thread
 from typing import Protocol, Self
 
-from dkv._errors import Code, ConditionFailed, Invalid, Unavailable
-from dkv.recipes import WorkQueue
+from dkv._errors import ConditionFailed, Unavailable
 from dkv_services.check.linearizability import RecordedOp
 from tests.support.waiting import wait_until
 from tests.support.workload.checks import (
@@ -66,14 +65,10 @@ class Workload:
             node's stale reads.
         watchers: The first watches the whole store. The others watch the shared keys.
         contenders: Clients that take turns holding a lock.
-        queue: A queue to which a client adds a job in each round, and from which it then takes one.
-            Other workloads may share the queue, so the caller checks the jobs.
         max_pause_s: The longest pause within a round. With 0, requests are always in flight.
 
     Attributes:
         holds: The periods in which a contender held the lock.
-        added_jobs: The ids of the jobs that were added to the queue.
-        finished_jobs: The ids of the jobs that were taken from the queue and acknowledged.
     """
 
     def __init__(
@@ -83,17 +78,13 @@ class Workload:
         readers: Sequence[RecordingClient] = (),
         watchers: Sequence[Watcher] = (),
         contenders: Sequence[Contender] = (),
-        queue: WorkQueue | None = None,
         max_pause_s: float = 0.2,
     ) -> None:
         self.holds: list[Hold] = []
-        self.added_jobs: list[str] = []
-        self.finished_jobs: list[str] = []
         self._writers = writers
         self._readers = readers
         self._watchers = watchers
         self._contenders = contenders
-        self._queue = queue
         self._max_pause_s = max_pause_s
         prefix = f"load/{token_hex(4)}/".encode()
         self._once_prefix = prefix + b"once/"
@@ -141,8 +132,6 @@ class Workload:
         for number, contender in enumerate(self._contenders):
             name = f"contender {number}"
             self._repeat(name, partial(self._contend, name, contender))
-        if self._queue is not None:
-            self._repeat("worker", partial(self._work, self._queue))
 
     def stop(self) -> None:
         """Let each client finish its round, and raise the exception of any that has crashed."""
@@ -242,23 +231,6 @@ class Workload:
         except Unavailable as error:
             self._lock_errors.append(error)
             return False
-        return True
-
-    def _work(self, queue: WorkQueue, rng: Random) -> bool:
-        if len(self.added_jobs) == len(self.finished_jobs):
-            self.added_jobs.append(queue.put("job"))
-        try:
-            job = queue.claim(TIMEOUT_S)
-        except Invalid as error:
-            if error.code is not Code.UNSUPPORTED:
-                raise
-            # The feature level is too low. One job stays in the queue until it has risen.
-            self._stopping.wait(0.2)
-            return True
-        assert job is not None, "a job was lost"
-        with job:
-            time.sleep(rng.uniform(0.02, 0.2))
-        self.finished_jobs.append(job.id)
         return True
 
     def _watch(self, watcher: Watcher, log: WatchLog) -> None:

@@ -5,18 +5,18 @@
 This follows docs/operations/upgrade.md: it upgrades with the feature level held, rolls back, and
 then upgrades for good. After each node's restart, every node takes the lead in turn.
 
-Meanwhile, a client of each version runs the checked workload of the tests, with watches, locks and
-a shared work queue. None of their calls may fail. An etcd client runs the workload too, and may see
-errors, but no wrong result. The backup agent changes its version with the nodes. In the end, every
-node must have every acknowledged write, as must the backup. The earlier version must be able to
-restore that backup for as long as the level is held. If the new queue needs a higher level, the new
-client's worker waits for it.
+Meanwhile, a client of each version runs the checked workload of the tests, with watches and locks.
+Each also has a producer and a worker of one queue, and a replica of one scheduled task. None of
+their calls may fail, and all must make progress at each step. An etcd client runs the workload too,
+and may see errors, but no wrong result. The backup agent changes its version with the nodes. In the
+end, every node must have every acknowledged write, as must the backup. The earlier version must be
+able to restore that backup for as long as the level is held.
 
 The history is short, so every leader compacts. A setting's old value must go with those compactions
 while the level is held, and outlast them after that, on every node and in the backup.
 
 Each step prints its duration and the longest gap between two writes. With HEAD as the commit, this
-measures a rolling restart. The commit must be release 1.0.0 or later.
+measures a rolling restart. The commit must be release 2.0.0 or later.
 """
 
 import argparse
@@ -33,7 +33,6 @@ from pathlib import Path
 from dkv._protocol import ops
 from dkv._protocol.results import HistoryResult
 from dkv._release import CURRENT_RELEASE
-from dkv.recipes import WorkQueue
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from tests.support.backup.deployment import AgentProcess, EncryptedRepository, connection_flags
 from tests.support.processes.cluster import Cluster
@@ -43,9 +42,9 @@ from tests.support.waiting import wait_until
 from tests.support.workload import etcd
 from tests.support.workload.checks import check_mutual_exclusion
 from tests.support.workload.process import PYTHON_ARGUMENTS, Settings, WorkloadProcess, workload_in
+from tests.support.workload.recipes import QUEUE, check_work
 from tests.support.workload.runner import Workload
 
-QUEUE = "jobs"
 NODE_OPTIONS = ("--etcd-open", "--history-versions-max=1500")
 
 
@@ -67,7 +66,7 @@ def checked_workload(
         watches=True,
         contends=True,
         own_lock=f"held-by-{name}",
-        queue=QUEUE,
+        works=True,
     )
     return workload_in(process, settings)
 
@@ -117,6 +116,7 @@ class Deployment:
         self.agent.kill()
         self.agent.start()
         assert {member.version for member in Operator(cluster).members().values()} == {version}
+        assert max_level in (None, read_feature_level(cluster))
         self.repository.run("dkvctl", *connection_flags(cluster), "check", "hash")
 
     def _is_healthy(self) -> bool:
@@ -138,10 +138,6 @@ class Deployment:
             with self.cluster.client(name) as kv:
                 while kv.status().state_machine.compact_revision <= revision:
                     self._wait_for_progress()
-
-    def has_new_worker_run(self) -> bool:
-        self.new.wait_for_progress()
-        return bool(self.new.report.finished_jobs)
 
     def _wait_for_progress(self) -> None:
         self.old.wait_for_progress()
@@ -167,10 +163,9 @@ class Deployment:
         assert not errors, errors
         holds = old.holds + new.holds + self.etcd.holds
         check_mutual_exclusion(holds)
-        jobs = sorted(old.added_jobs + new.added_jobs)
-        assert sorted(old.finished_jobs + new.finished_jobs) == jobs, "a job did not run once"
+        check_work([old.work, new.work])
         with self.cluster.client() as kv:
-            assert WorkQueue(kv, QUEUE).count() == 0
+            assert not list(kv.list(f"{QUEUE}/")), "the finished jobs have left keys"
 
         puts = old.acknowledged_puts | new.acknowledged_puts | self.etcd.acknowledged_puts()
         settings = {"config/held": ["new"], "config/raised": ["new", "old"]}
@@ -179,8 +174,10 @@ class Deployment:
             check_histories(self.cluster, name, settings)
         self.check_restore(ROOT, puts, settings)
         return (
-            f"{len(puts)} keys created, the lock acquired {len(holds)} times, {len(jobs)} jobs "
-            f"run, and no native call failed; {len(self.etcd.errors)} etcd calls failed"
+            f"{len(puts)} keys created, the lock acquired {len(holds)} times, "
+            f"{len(old.work.job_runs)} old and {len(new.work.job_runs)} new runs of jobs, "
+            f"{len(old.work.scheduled_runs)} and {len(new.work.scheduled_runs)} of the schedule, "
+            f"and no native call failed; {len(self.etcd.errors)} etcd calls failed"
         )
 
 
@@ -237,7 +234,6 @@ def run(commit: str) -> None:
                     lambda: read_feature_level(cluster) == CURRENT_RELEASE.level,
                     "the feature level is raised",
                 )
-                wait_until(deployment.has_new_worker_run, "the new worker has run a job")
                 deployment.outrun_setting("config/raised")
             summary = deployment.verify()
         print(f"Upgraded from {old_version} to {CURRENT_RELEASE.version}: {summary}.")

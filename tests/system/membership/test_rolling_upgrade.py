@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.releases import PREVIOUS_RELEASE, ROOT, has_commit
+from tests.support.workload.checks import Hold
+from tests.support.workload.recipes import WorkLog, check_work
 from tests.system.membership import rolling_upgrade
 
 
@@ -17,6 +19,23 @@ def test_lost_write_fails_the_caller(node: Cluster, capfd: pytest.CaptureFixture
     ):
         kv.delete(min(workload.report.acknowledged_puts))
     assert "NOT linearizable" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("second", "message"),
+    [
+        (WorkLog(), "wrong numbers of runs"),
+        (WorkLog(job_runs=[Hold(2, 3, "job"), Hold(4, 5, "job")]), "wrong numbers of runs"),
+        (WorkLog(job_runs=[Hold(1, 3, "job")]), "two holders"),
+        (WorkLog({}, [Hold(2, 3, "job")], [Hold(1, 3, "12:01")]), "two holders"),
+        (WorkLog({}, [Hold(2, 3, "job")], [Hold(2, 3, "12:00")]), "was repeated"),
+    ],
+    ids=["lost job", "repeated job", "job in two workers", "overlapping runs", "repeated run"],
+)
+def test_faulty_work_fails_the_check(second: WorkLog, message: str) -> None:
+    first = WorkLog({"job": "retried"}, [Hold(0, 2, "job")], [Hold(0, 2, "12:00")])
+    with pytest.raises(AssertionError, match=message):
+        check_work([first, second])
 
 
 @pytest.mark.nightly
