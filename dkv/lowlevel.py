@@ -19,6 +19,7 @@ from dkv.client import AsyncClient, Client
 from dkv.client._blocking.background_thread import BackgroundRunner
 from dkv.client._config.access import ClusterAccess
 from dkv.client._lease import AsyncLease, AsyncLossEvent, TxnLease
+from dkv.client._locks.contenders import parse_lock_name
 from dkv.client._loop_driver import LoopDriver
 from dkv.client._results import Response
 from dkv.client._txn import (
@@ -52,6 +53,7 @@ __all__ = [
     "map_result",
     "ops",
     "pack_transaction",
+    "parse_lock_name",
     "put_sequential",
     "sleep_step",
     "sleep_until",

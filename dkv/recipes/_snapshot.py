@@ -18,7 +18,7 @@ from dkv._errors import DkvError
 from dkv._running_work import NameFilter, classify_version
 from dkv._text.missing_attribute import MissingAttribute
 from dkv.client import Event
-from dkv.client._locks.contenders import parse_lock_name
+from dkv.lowlevel import parse_lock_name
 from dkv.recipes._base import to_text
 
 _INSTANCE_ID = re.compile(rb"/[0-9a-f]{16}\Z")

@@ -27,7 +27,15 @@ def contender_key(name: bytes, lease: int) -> bytes:
 
 
 def parse_lock_name(key: bytes, lease: int) -> bytes:
-    """Return the name of the lock for which a key with this lease contends, or empty bytes."""
+    """Recognise a key that holds a lock, or waits for one.
+
+    Args:
+        key: The key.
+        lease: The id of its lease, or 0.
+
+    Returns:
+        The name of the lock or election, or empty bytes for any other key.
+    """
     name = key.rpartition(b"/")[0]
     return name if lease and key == contender_key(name, lease) else b""
 

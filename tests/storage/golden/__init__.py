@@ -15,7 +15,7 @@ those of the release that introduced them.
     repository.zip          An encrypted continuous backup (see sample_repository.py).
     repository.json         Its expected contents. repository.identity is the key that decrypts it.
 
-    credentials.tar.gz      A CA's directory, a bundle and contexts (see user_files/).
+    credentials.tar.gz      A CA's directory, a bundle and contexts (see `user_files`).
     rotation.tar.gz         A CA's directory during a rotation.
     queue.tar.gz            A data directory with a job in each state. queue.json has their ids.
     queue_options.json      Unique, delayed, running and crashing jobs, dead letters, and pauses.

@@ -23,8 +23,8 @@ from tests.storage.golden import (
     peer_messages,
     sample_node,
     sample_repository,
-    user_files,
 )
+from tests.support.compatibility import user_files
 from tests.support.compatibility.releases import CURRENT, RELEASES, is_released
 from tests.support.host.isolation import isolated
 

@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.testing import MemoryCluster
-from tests.storage.golden.user_files.recording import load_keys
+from tests.support.compatibility.user_files.recording import load_keys
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 

@@ -11,11 +11,18 @@ from dkv.django._results import TaskEnding, find_task
 from dkv.recipes import WorkQueue
 from dkv_cli.exit_codes import Exit
 from tests.storage.golden import sample_node
-from tests.storage.golden.user_files.django_tasks import ARGS, KWARGS, NOW_S, TASK, VALUE, WORKER
-from tests.storage.golden.user_files.queues import DUE, IMPORTED_JOBS
-from tests.storage.golden.user_files.recording import DAY_S
 from tests.support.client.memory_ctl import Ctl
 from tests.support.compatibility.releases import samples
+from tests.support.compatibility.user_files.django_tasks import (
+    ARGS,
+    KWARGS,
+    NOW_S,
+    TASK,
+    VALUE,
+    WORKER,
+)
+from tests.support.compatibility.user_files.queues import DUE, IMPORTED_JOBS
+from tests.support.compatibility.user_files.recording import DAY_S
 from tests.support.processes.cluster import Cluster
 
 

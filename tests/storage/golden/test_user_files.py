@@ -20,11 +20,11 @@ from dkv.testing import MemoryCluster
 from dkv_services.certs.directory import CertificateDirectory
 from dkv_services.certs.rotation import rotate
 from dkv_services.certs.x509_files import X509Issuer
-from tests.storage.golden.user_files.credentials import ENDPOINT, PASSPHRASE
-from tests.storage.golden.user_files.holders import locks
-from tests.storage.golden.user_files.recording import DAY_S
-from tests.storage.golden.user_files.schedules import beat
 from tests.support.compatibility.releases import samples
+from tests.support.compatibility.user_files.credentials import ENDPOINT, PASSPHRASE
+from tests.support.compatibility.user_files.holders import locks
+from tests.support.compatibility.user_files.recording import DAY_S
+from tests.support.compatibility.user_files.schedules import beat
 from tests.support.waiting import wait_until
 
 

@@ -7,10 +7,17 @@ from pathlib import Path
 import pytest
 from django.tasks import default_task_backend
 
-from tests.storage.golden.user_files.django_tasks import ARGS, KWARGS, NOW_S, TASK, VALUE, WORKER
-from tests.storage.golden.user_files.queues import DUE
-from tests.storage.golden.user_files.recording import load_keys
 from tests.support.compatibility.releases import samples
+from tests.support.compatibility.user_files.django_tasks import (
+    ARGS,
+    KWARGS,
+    NOW_S,
+    TASK,
+    VALUE,
+    WORKER,
+)
+from tests.support.compatibility.user_files.queues import DUE
+from tests.support.compatibility.user_files.recording import load_keys
 from tests.system.frameworks.django_tasks.site import Site
 
 pytestmark = [

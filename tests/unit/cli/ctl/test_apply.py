@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 import click
 import pytest
+from msgspec.structs import replace
 
 from dkv._errors import Code, request_error
 from dkv._schedule_record import Record, encode_record
@@ -94,11 +95,9 @@ def test_plan_names_the_last_change_of_each_key(
     ctl: Ctl, capsys: pytest.CaptureFixture[str]
 ) -> None:
     plan = ctl.kv.plan_apply("p/", {"p/changed": "", "p/\x1b": "", "p/new": "", "p/same": "v"})
-    for change in plan.changes:
-        if change.key != b"p/new":
-            change.author = "al\x1b"
-            change.timestamp_ms = int(time.time() - 7_300) * 1_000
-    plan_output.print_plan(plan, with_values=False)
+    last = {"author": "al\x1b", "timestamp_ms": int(time.time() - 7_300) * 1_000}
+    changes = [each if each.key == b"p/new" else each._replace(**last) for each in plan.changes]
+    plan_output.print_plan(replace(plan, changes=changes), with_values=False)
     assert capsys.readouterr().out.splitlines() == [
         "+ p/\\x1b       deleted by al\\x1b, 2h ago",
         "~ p/changed    last changed by al\\x1b, 2h ago",

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from dkv import Client, recipes
-from tests.storage.golden.user_files.recording import connect, node, save_keys
+from tests.support.compatibility.user_files.recording import connect, node, save_keys
 
 
 def record_holders(output: Path) -> None:

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from tests.storage.golden.user_files.recording import archive, dkvctl, node
+from tests.support.compatibility.user_files.recording import archive, dkvctl, node
 
 PASSPHRASE = "sample passphrase"
 LONGEST = "--days=3650"

@@ -9,7 +9,13 @@ from functools import partial
 from pathlib import Path
 
 from dkv import Client, __version__, recipes
-from tests.storage.golden.user_files.recording import DAY_S, connect, node, save_keys, wait_for
+from tests.support.compatibility.user_files.recording import (
+    DAY_S,
+    connect,
+    node,
+    save_keys,
+    wait_for,
+)
 
 
 def record_schedules(output: Path) -> None:

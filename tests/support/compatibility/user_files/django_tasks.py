@@ -6,8 +6,8 @@ from pathlib import Path
 
 from dkv import recipes
 from dkv.testing import MemoryCluster
-from tests.storage.golden.user_files.queues import DUE
-from tests.storage.golden.user_files.recording import DAY_S, DELAY_S, save_keys
+from tests.support.compatibility.user_files.queues import DUE
+from tests.support.compatibility.user_files.recording import DAY_S, DELAY_S, save_keys
 
 TASK = "sample_tasks.echo"
 ARGS = ["é", 1.5]

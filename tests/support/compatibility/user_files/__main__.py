@@ -5,7 +5,7 @@ import tempfile
 from contextlib import chdir
 from pathlib import Path
 
-from tests.storage.golden.user_files import (
+from tests.support.compatibility.user_files import (
     credentials,
     django_tasks,
     holders,

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from dkv import __version__, recipes
-from tests.storage.golden.user_files.recording import (
+from tests.support.compatibility.user_files.recording import (
     DAY_S,
     DELAY_S,
     archive,

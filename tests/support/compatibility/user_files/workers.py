@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dkv import recipes
 from dkv.testing import MemoryCluster
-from tests.storage.golden.user_files.recording import (
+from tests.support.compatibility.user_files.recording import (
     DELAY_S,
     connect,
     node,
