@@ -1,5 +1,5 @@
 cmake_minimum_required(VERSION 3.21)
-project(dkv VERSION 2.0.0 DESCRIPTION "C++ client for dkv, a replicated key-value store"
+project(dkv VERSION 3.0.0 DESCRIPTION "C++ client for dkv, a replicated key-value store"
   LANGUAGES CXX)
 set(dkv_prerelease "")  # such as "-dev.0", because a CMake version can only have numbers
 option(DKV_BUILD_TESTS "Build the tests and benchmark programs" ${PROJECT_IS_TOP_LEVEL})

@@ -1,5 +1,5 @@
 # frozen_string_literal: true
 
 module Dkv
-  VERSION = "2.0.0"
+  VERSION = "3.0.0"
 end
