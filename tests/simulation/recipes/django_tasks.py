@@ -224,6 +224,17 @@ def check_postponed_job_grows_old(seed: int) -> None:
         assert "--failing" in problem.message
 
 
+def check_postponed_job_that_is_deleted_by_hand_does_not_grow_old(seed: int) -> None:
+    with create_scene(seed) as scene:
+        scene.put("0")
+        _start_worker(scene, lambda _job: Postpone(Reason("unknown task"), 1_000))
+        scene.wait_for_starts(1)
+        scene.world.run(SECOND)
+        scene.run(scene.kv.delete_prefix("q/.delayed/"))
+        scene.run(scene.queue.put("1", delay=1_000))
+        assert scene.run(scene.queue.check())
+
+
 CHECKS = (
     check_result_is_committed_with_the_acknowledgement,
     check_result_is_kept_for_its_time,
@@ -237,4 +248,5 @@ CHECKS = (
     check_job_that_kills_its_workers_is_given_up,
     check_postponed_job_keeps_its_attempts,
     check_postponed_job_grows_old,
+    check_postponed_job_that_is_deleted_by_hand_does_not_grow_old,
 )

@@ -69,6 +69,9 @@ class AsyncQueueAdmin:
     async def status(self) -> QueueStatus:
         """Count the jobs in each state. The time that this takes does not grow with the backlog.
 
+        The exception is a queue with tasks of Django that its workers cannot load, which the node
+        has to search for.
+
         Returns:
             The status. A name without keys gives that of an empty queue.
         """

@@ -9,9 +9,10 @@ from dkv._pause import Pause, parse_pause
 from dkv._unix_time import from_unix_ms
 from dkv.client import AsyncClient, Denied
 from dkv.lowlevel import KeyRange
-from dkv.recipes._base import to_text
+from dkv.recipes._base import to_bytes, to_text
 from dkv.recipes._work_queue.admin.failures import SAMPLE_SIZE, parse_failures
 from dkv.recipes._work_queue.admin.job_info import waiting_since_ms
+from dkv.recipes._work_queue.admin.locate import locate_jobs
 from dkv.recipes._work_queue.admin.view import PAGE_KEYS, QueueView, first_page, seconds_since
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, parse_due, parse_id
 
@@ -150,11 +151,16 @@ async def _sample_reasons(view: QueueView, count: int) -> tuple[int, list[int]]:
     if len(failures) < len(page.items):
         count = min(count, len(failures))
     running = {to_text(parse_id(position)) for position in view.running}
-    return count, [
-        each.reason.time_ms
+    postponed = {
+        to_bytes(each.job_id): each.reason.time_ms
         for each in failures
         if each.reason.time_ms and each.job_id not in running
-    ]
+    }
+    if not postponed:
+        return count, []
+    # The reason of a job that was deleted by hand would grow old for ever.
+    located = await locate_jobs(view.kv, view.keys, postponed, view.revision)
+    return count, [postponed[job_id] for job_id in located]
 
 
 async def _count_letters(view: QueueView, queue: QueueKeys) -> int:
