@@ -42,7 +42,7 @@ EXPORTS = {
         BackgroundRunner background_runner create_task claim_loop current_time default_lock_value
         AllOf TxnLease txn_lease ops Response wall_time sleep_until check_prefix sleep_step
         AsyncLossEvent MAX_TAKE_KEYS TakeResult TakenKey if_present map_result put_sequential take
-        ClusterAccess KeyRange pack_transaction unpack_transaction
+        ClusterAccess KeyRange pack_transaction unpack_transaction parse_lock_name
     """,
 }
 
