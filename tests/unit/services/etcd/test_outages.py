@@ -89,7 +89,9 @@ async def outage(node: NodeView) -> AsyncIterator[None]:
         ]
         try:
             await let_calls_run(node)
-            with patch.object(node.kv, "members", return_value=leaderless):
+            with patch.object(node.kv, "members", return_value=leaderless) as members:
+                # Until then, a poll that began earlier could still report the leader.
+                await async_wait_until(lambda: members.call_count > 1, "the port polls again")
                 await async_wait_until(lambda: not node.has_leader, "the port notices")
                 yield
                 await let_calls_run(node)
