@@ -53,8 +53,8 @@ ci: check  ## All that must pass before a merge; .ci/run first installs its tool
 # `make PART-test` runs the nightly tests under PART_PATHS. The part with the longest matching path
 # owns a test, so each test is in exactly one part.
 PARALLEL_PARTS := simulation seeds mutants components
-SERIAL_PARTS := system floods chaos guarantees workers bindings etcd etcd-clients \
-	etcd-applications frameworks systemd compose kubernetes
+SERIAL_PARTS := system browser benchmarks floods chaos guarantees workers bindings etcd \
+	etcd-clients etcd-applications frameworks systemd compose kubernetes
 PARTS := $(PARALLEL_PARTS) $(SERIAL_PARTS) django order macos windows
 .PHONY: $(PARTS:%=%-test)
 
@@ -63,6 +63,8 @@ seeds_PATHS := tests/simulation/random
 mutants_PATHS := tests/simulation/mutants
 components_PATHS := tests
 system_PATHS := tests/system
+browser_PATHS := $(addprefix tests/system/,dashboard documentation)
+benchmarks_PATHS := tests/system/benchmarks
 floods_PATHS := $(addprefix tests/system/,isolation attacks network)
 chaos_PATHS := tests/system/chaos
 guarantees_PATHS := tests/system/guarantees

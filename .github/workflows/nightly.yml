@@ -42,6 +42,8 @@ jobs:
           - part: components
           - part: system
             apt: curl nftables sudo
+          - part: browser
+          - part: benchmarks
           - part: floods
           - part: chaos
           - part: guarantees
