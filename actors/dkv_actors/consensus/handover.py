@@ -4,10 +4,10 @@ If no member can store entries, a stalled leader stays, because no election coul
 not expire meanwhile. The target's disk may be slow too, so one that responds to heartbeats gets 3
 seconds more than the election timeout. If its disk has only just hung, writes pause for that long.
 
-A slow leader hands over only if its log stays half a sync behind the commits for eight syncs on
-end. That takes a majority that syncs two to six times as fast, and a steady load. One that catches
-up between writes stays. Handing over as soon as the log lags by 3 seconds would also depose a
-leader whose syncs take the supported 600 ms.
+A slow leader hands over only if its log is half a sync behind the commits for eight syncs, with no
+more than brief pauses. That takes a majority that syncs at least about twice as fast, and a steady
+load. One that catches up between writes stays. Handing over as soon as the log lags by 3 seconds
+would also depose a leader whose syncs take the supported 600 ms.
 """
 
 from dkv._limits import MS
@@ -29,6 +29,10 @@ _SLOW_APPLY_STALL_TIMEOUTS = 10
 _MAX_SYNC_US = 700 * MS
 # A checkpoint sets any log back, but for only about five syncs.
 _MAX_SYNCS_BEHIND = 8
+# Even a slow log can be level for a moment when a sync ends, so that must not restart the count.
+# Instead, it cancels this many times as much time behind. A log that is as fast as the others is
+# level for at least half of the time.
+_RECOVERY_RATE = 3
 
 
 class Handover:
@@ -41,7 +45,7 @@ class Handover:
         self._durable_index = raft.state_machine.durable_index
         self._last_apply_progress_us = raft.now.us
         self._backoff_until_us = 0
-        self._log_kept_up_us = raft.now.us
+        self._log_behind_us = 0
 
     def check(self) -> None:
         """Start a transfer if one would help. Call this with each periodic heartbeat."""
@@ -115,9 +119,14 @@ class Handover:
         # The commit index is only recorded at heartbeats, so look back one more interval.
         lag_us = raft.log_sync_us // 2 + raft.timing.heartbeat_us
         is_behind = raft.persisted_index < (leader.commit_index_at(raft.now.us - lag_us) or 0)
-        if raft.log_sync_us <= _MAX_SYNC_US or not is_behind:
-            self._log_kept_up_us = raft.now.us
-        elif raft.now.us - self._log_kept_up_us > _MAX_SYNCS_BEHIND * raft.log_sync_us:
+        interval_us = raft.timing.heartbeat_us
+        if raft.log_sync_us <= _MAX_SYNC_US:
+            self._log_behind_us = 0
+        elif not is_behind:
+            self._log_behind_us = max(self._log_behind_us - _RECOVERY_RATE * interval_us, 0)
+        elif self._log_behind_us < _MAX_SYNCS_BEHIND * raft.log_sync_us:
+            self._log_behind_us += interval_us
+        else:
             targets = transfer.healthy_targets(raft, leader)
             self._hand_over(targets, "syncs far more slowly than the others; check its disk")
 

@@ -84,7 +84,7 @@ def test_slow_leader_hands_over_once(followers: tuple[Disk, ...], writers: int, 
     slow_leader_hands_over(seed, (SLOW, *followers), writers)
 
 
-@pytest.mark.parametrize("seed", seeds(1, nightly=5))
+@pytest.mark.parametrize("seed", seeds(3, nightly=10))
 def test_leader_hands_over_if_only_its_entries_sync_slowly(seed: int) -> None:
     slow_leader_hands_over(seed, writers=10, fast_watermark=True)
 
