@@ -50,9 +50,12 @@ def test_slowest_disks_replace_their_leader(
 @pytest.mark.parametrize("seed", seeds(2))
 @pytest.mark.parametrize("size", [3, 5])
 def test_transfer_on_slow_disks_elects_its_target(size: int, seed: int) -> None:
+    """The others' votes take longer than the election timeout. Only the target's own must not."""
     disks = (Disk.steady(300 * MS),) * size
     with Cluster(Conditions(seed, size, 1_000 * MBIT, disks=disks)) as cluster:
         target = cluster.world.nodes[cluster.followers[0]]
+        target.sync_us = (50 * MS, 50 * MS)
+        cluster.world.run(cluster.conditions.disk_delay_us)  # Its earlier syncs end.
         next_term = target.raft.term + 1
         cluster.transfer_leadership()
         assert (cluster.leader, target.raft.term) == (target.name, next_term)
