@@ -120,6 +120,8 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
     """
     rng = Random(seed)
     world = World(seed, traced=False)
+    # A slow sync of the endpoint's state.db would hold up a response, and thereby the next renewal.
+    world.slow_commit_us = 50 * MS
     leader = world.serve()
     endpoint = pick_follower(world)
     slow_node = world.nodes[leader if at_leader else (set(world.names) - {leader, endpoint}).pop()]
