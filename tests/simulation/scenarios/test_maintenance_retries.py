@@ -52,16 +52,20 @@ def test_compaction_is_retried_after_disk_was_full(
             policy=StorageLimits(history_bytes=50_000),
         )
     leader = world.serve()
-    world.run(2 * SECOND)
+    raft = world.nodes[leader].raft
+    # The limits are checked after each commit of state.db. None may end before the disks are full.
+    world.run_until(lambda: raft.state_machine.durable_index == raft.log.last.index)
     for number in range(40):
         assert world.put(leader, b"k", b"%d" % number + bytes(2_000)).ok
     for node in world.nodes.values():
         node.disk.pressure = DiskPressure.CRITICAL
-    assert world.put(leader, b"k", b"last").ok
+    world.run_until(lambda: raft.disk_pressure == DiskPressure.CRITICAL)
+    last_index = raft.log.last.index
     policies = world.nodes[leader].actors.consensus._policies
     assert not policies._requested_compaction
     world.run_until(lambda: policies._requested_compaction != ())
     world.run(100 * MS)
+    assert raft.log.last.index == last_index
     for node in world.nodes.values():
         node.disk.pressure = DiskPressure.NONE
     world.run(10 * SECOND)
