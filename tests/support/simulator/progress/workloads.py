@@ -22,6 +22,8 @@ from dkv._limits import (
 from dkv._protocol import ops
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.steps import StepSizes
+from dkv_actors.core.limits import SPACE_AMPLIFICATION
+from dkv_actors.core.messages.entries import WINDOW_BYTES
 from dkv_actors.core.messages.messages import MAX_CHUNKS_IN_FLIGHT, DiskPressure
 from dkv_actors.core.raft.settings import LogRetention
 from dkv_actors.core.timing import STALL_US
@@ -238,10 +240,16 @@ def low_disk(conditions: Conditions) -> None:
 
 def small_disks(conditions: Conditions) -> None:
     """Disks that hold the data do not fill up with the log for a broken member."""
-    volume_bytes = 32 * MIB
+    limits = StorageLimits(history_bytes=MIB, long_history_bytes=MIB)
+    volume_bytes = (
+        WINDOW_BYTES  # The log keeps this much for any member that still responds.
+        + 3 * DEFAULT_VALUE_BYTES  # The value, and twice that for a snapshot transfer to hold back.
+        + 2 * limits.long_history_bytes  # As docs/operations/tuning.md advises.
+        + SPACE_AMPLIFICATION * 2 * DEFAULT_VALUE_BYTES  # What the leader reserves for a put.
+    )
     value_bytes = Random(conditions.seed).choice((500_000, DEFAULT_VALUE_BYTES))
     conditions = conditions._replace(faults=conditions.faults or ("dead",), bytes_per_s=100 * MBIT)
-    with Cluster(conditions, StorageLimits(history_bytes=MIB, long_history_bytes=MIB)) as cluster:
+    with Cluster(conditions, limits) as cluster:
         for node in cluster.world.nodes.values():
             node.disk.volume_bytes = volume_bytes
         for number in range(volume_bytes // value_bytes):
