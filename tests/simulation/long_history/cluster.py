@@ -51,7 +51,9 @@ _LIMITS = StorageLimits(history_versions=24, long_history_bytes=40 * KIB)
 _STEPS = 70
 # This covers the timeout for a transfer whose receiver has died.
 _SETTLE_US = 90 * SECOND
-_UNAVAILABLE_CODES = ("busy", "no_leader", "not_leader", "not_ready", "timeout")
+# A restarted node says "bootstrapping" instead of "not_ready" if its disk does not yet show that
+# the bootstrap was committed.
+_UNAVAILABLE_CODES = ("busy", "bootstrapping", "no_leader", "not_leader", "not_ready", "timeout")
 
 
 class _Run:
@@ -152,9 +154,9 @@ class _Run:
         for _ in range(self._rng.choice((1, 4, 12))):
             floors = self._workload.floors
             author = Identity(self._rng.choice(AUTHORS), "writer")
-            _succeeded, _results, revision, count = self._call(
-                self._workload.write(), author
-            ).result
+            outcome = self._call(self._workload.write(), author)
+            assert outcome.ok, outcome
+            _succeeded, _results, revision, count = outcome.result
             if count:
                 self._floors_before[revision] = floors
         self._world.run(self._rng.choice((0, 5 * MS, 600 * MS)))
