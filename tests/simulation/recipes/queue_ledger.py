@@ -5,9 +5,12 @@ It parses the keys itself, so that it shares no mistake with the recipe.
 
 import json
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import groupby, islice
 
+from dkv._errors import Uncertain
 from dkv._limits import SECOND
 from dkv_actors.core.kv.version import Version
 from tests.support.simulator.world import EPOCH_MS, World
@@ -90,6 +93,7 @@ class QueueLedger:
         self._names: set[str] = set()
         self._requests: set[str] = set()  # The hashes of the names that have a key in `.again/`.
         self._reasons: set[str] = set()
+        self._uncertain_cancels: set[str] = set()  # By id.
         self._pause_end_ms = 0.0
         self._seen_count = 0
 
@@ -97,6 +101,18 @@ class QueueLedger:
         """Note a call of `put` that is about to be made."""
         due_ms = EPOCH_MS + (self._world.now_us / SECOND + delay) * 1_000 if delay else 0
         self._announced[label] = LedgerEntry(label, due_ms, unique)
+
+    @contextmanager
+    def cancelling(self, job_id: str, *, running: bool = False) -> Iterator[None]:
+        """Note a call of `cancel` that the block makes, and whether its outcome stays unknown."""
+        self.may_remove.add(job_id)
+        if running:
+            self.may_stop.add(job_id)
+        try:
+            yield
+        except Uncertain:
+            self._uncertain_cancels.add(job_id)
+            raise
 
     @property
     def is_drained(self) -> bool:
@@ -122,10 +138,12 @@ class QueueLedger:
     def check_cancel(self, job_id: str, is_cancelled: bool, start_revision: int) -> None:
         """Check the result of a `cancel` that was called after a revision."""
         entry = self.find(job_id)
-        has_ended_since = entry.end_revision > start_revision
-        assert is_cancelled == (entry.is_cancelled and has_ended_since), (
-            f"`cancel` is wrong: {entry}"
-        )
+        is_cancelled_since = entry.is_cancelled and entry.end_revision > start_revision
+        if is_cancelled:
+            assert is_cancelled_since, f"`cancel` has not removed {entry}"
+        elif is_cancelled_since:
+            # The write of an earlier call that raised `Uncertain` may be committed during this one.
+            assert job_id in self._uncertain_cancels, f"`cancel` denies having removed {entry}"
         assert entry.end_revision or entry.tokens, f"`cancel` has missed {entry}"
 
     def update(self) -> None:

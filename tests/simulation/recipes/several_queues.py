@@ -134,10 +134,9 @@ class SeveralQueuesWorkload(Workload):
 
     async def _cancel(self, job: AsyncJob) -> None:
         ledger = self._ledgers[job.queue]
-        ledger.may_remove.add(job.id)
-        ledger.may_stop.add(job.id)
         start_revision = self.revision
-        is_cancelled = await self._open(self.operator, job.queue).cancel(job.id, running=True)
+        with ledger.cancelling(job.id, running=True):
+            is_cancelled = await self._open(self.operator, job.queue).cancel(job.id, running=True)
         self.check_soon(ledger.check_cancel, job.id, is_cancelled, start_revision)
         self.check_soon(self._check_end, job)
 

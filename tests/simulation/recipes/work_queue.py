@@ -134,8 +134,8 @@ class WorkQueueWorkload(Workload):
 
     async def _cancel(self, job_id: str) -> None:
         start_revision = self.revision
-        self._ledger.may_remove.add(job_id)
-        is_cancelled = await self._open(self.operator).cancel(job_id)
+        with self._ledger.cancelling(job_id):
+            is_cancelled = await self._open(self.operator).cancel(job_id)
         self.check_soon(self._ledger.check_cancel, job_id, is_cancelled, start_revision)
         if is_cancelled:
             self._cancelled.add(job_id)
