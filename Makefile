@@ -52,13 +52,14 @@ ci: check  ## All that must pass before a merge; .ci/run first installs its tool
 
 # `make PART-test` runs the nightly tests under PART_PATHS. The part with the longest matching path
 # owns a test, so each test is in exactly one part.
-PARALLEL_PARTS := simulation seeds mutants components
+PARALLEL_PARTS := simulation recipes seeds mutants components
 SERIAL_PARTS := system browser benchmarks floods chaos guarantees workers bindings etcd \
 	etcd-clients etcd-applications frameworks systemd compose kubernetes
 PARTS := $(PARALLEL_PARTS) $(SERIAL_PARTS) django order macos windows
 .PHONY: $(PARTS:%=%-test)
 
 simulation_PATHS := tests/simulation
+recipes_PATHS := tests/simulation/recipes
 seeds_PATHS := tests/simulation/random
 mutants_PATHS := tests/simulation/mutants
 components_PATHS := tests

@@ -37,6 +37,7 @@ jobs:
         # `apt`, `conda` and `pip` list what a part needs besides the tools of .ci/run.
         include:
           - part: simulation
+          - part: recipes
           - part: seeds
           - part: mutants
           - part: components

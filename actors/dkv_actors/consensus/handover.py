@@ -5,9 +5,9 @@ not expire meanwhile. The target's disk may be slow too, so one that responds to
 seconds more than the election timeout. If its disk has only just hung, writes pause for that long.
 
 A slow leader hands over only if its log is half a sync behind the commits for eight syncs, with no
-more than brief pauses. That takes a majority that syncs at least about twice as fast, and a steady
-load. One that catches up between writes stays. Handing over as soon as the log lags by 3 seconds
-would also depose a leader whose syncs take the supported 600 ms.
+more than brief pauses. That takes a majority that syncs twice as fast or more, and a steady load.
+One that catches up between writes stays. Handing over as soon as the log lags by 3 seconds would
+also depose a leader whose syncs take the supported 600 ms.
 """
 
 from dkv._limits import MS
