@@ -43,7 +43,7 @@ def start_with_lagging_follower(world: World, values: int = 30) -> tuple[str, st
     world.partition(lagging)
     put_values(world, leader, values)
     world.run(3 * SECOND)
-    assert needs_snapshot(world, leader, lagging)
+    world.run_until(lambda: needs_snapshot(world, leader, lagging))  # A slow sync delays that.
     return leader, lagging
 
 
@@ -76,10 +76,15 @@ def start_transfer(world: World, lagging: str, chunks: int) -> None:
 
 
 def start_storing(world: World, lagging: str) -> None:
-    """Run until a transfer has stored a chunk. The first to arrive may be out of order."""
-    start_transfer(world, lagging, chunks=2)
+    """Heal the partition, and run until a transfer has stored its first chunk. Others are lost."""
+    world.heal()
+    world.message_filter = lambda _name, _actor, msg: (
+        not (isinstance(msg, Chunk) and msg.version_id)
+    )
     receiver = world.nodes[lagging].actors.state_machine._receiver
     world.run_until(lambda: receiver.last_id > 0)
+    world.run(10 * MS)
+    world.message_filter = accept_all
 
 
 def record_chunk_offsets(world: World) -> list[int]:

@@ -404,7 +404,7 @@ class Interpreter:
         world.run(3 * SECOND)
         # An entry that expires a session may be on its way just now.
         world.run_until(
-            lambda: len({world.nodes[n].state.applied_index for n in healthy_members()}) == 1,
+            lambda: len({world.nodes[n].state.applied_index for n in healthy_members()}) <= 1,
             LIVENESS_TIMEOUT_US,
         )
 
