@@ -26,7 +26,7 @@ class WatchedWorld(World):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed, traced=False)
-        # Frames stay in order, as over TCP. A commit that overtakes its entry waits for a heartbeat.
+        # Frames stay in order, as over TCP. A commit that overtakes its entry has no effect.
         self.delay_us = (200, 200)
         self.writer = self.serve()
         self.watcher, self.other = (name for name in self.names if name != self.writer)
