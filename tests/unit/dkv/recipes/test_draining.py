@@ -1,6 +1,7 @@
 """Closing a worker or a scheduled task lets its work finish, unless the application insists."""
 
 import asyncio
+import re
 import signal
 import threading
 from collections.abc import Callable, Iterator
@@ -154,7 +155,8 @@ async def test_closing_the_client_ends_the_job_and_says_so(app: Application) -> 
     await work.start("worker")
     await work.call(app.kv.close)
     await async_wait_until(lambda: "ended" in work.events, "the work has ended")
-    assert "lost the claim" in app.log.text
+    # A handler that was about to resume is cancelled before the worker learns of the loss.
+    assert re.search(f"(lost the claim|the handler) of <{work.name} .* was cancelled", app.log.text)
 
 
 @pytest.fixture
