@@ -1,9 +1,10 @@
 # Every target sets up what it needs. Run `make` to list the targets.
-# Set PYTHON=... to choose the interpreter. By default, tools/venv.sh prefers the system Python.
+# Set PYTHON=... to choose the interpreter. By default, tools/venv.sh finds or fetches one.
 .DEFAULT_GOAL := help
 MAKEFLAGS += --no-print-directory
 SHELL := /bin/sh
 PYTHON ?=
+PYTHON_VERSION := $(shell cat .python-version)
 VENV := .venv
 BIN := $(VENV)/bin
 # pytest recompiles every package in which it discovers a plugin, which would include all of dkv.
@@ -19,6 +20,8 @@ export PATH := $(TOOLS)/etcd/bin:$(PATH):$(TOOLS)/biome/bin:$(TOOLS)/helm/bin:$(
 
 # A target that depends on $(INSTALLED)-NAME gets dkv and the packages of requirements/NAME.txt.
 INSTALLED := $(VENV)/.installed
+# An environment that was made for another Python lacks this file, and is replaced.
+ENVIRONMENT := $(VENV)/.python-$(PYTHON_VERSION)
 GROUPS := test docs dev plots release build audit frameworks django queues
 
 .PHONY: help run test ci nightly nightly-parts sim mutants chaos check certs format clean
@@ -27,7 +30,7 @@ GROUPS := test docs dev plots release build audit frameworks django queues
 .PHONY: bench bench-check bench-scale bench-tail bench-backup bench-links bench-api-server
 .PHONY: bench-breadth bench-queues bench-plots wheel
 .PHONY: check-docs check-javascript check-types check-workflows check-generated image packages pins audit
-.PHONY: regenerate regenerate-proto regenerate-manifest
+.PHONY: regenerate regenerate-manifest
 
 FROM ?= 1
 SEEDS ?= 300
@@ -99,22 +102,13 @@ $(SERIAL_PARTS:%=%-test): %-test: $(INSTALLED)-dev
 
 frameworks-test: $(INSTALLED)-frameworks
 
-# Django needs a newer Python than dkv does, so this part has an environment of its own.
-DJANGO := build/django
+django-test: %-test: $(INSTALLED)-test $(INSTALLED)-django $(TOOLS)/postgres/bin/postgres
+	POSTGRES_BIN=$(TOOLS)/postgres/bin $(RUN_PART) -vv
 
-django-test: BIN = $(DJANGO)/venv/bin
-django-test: %-test: django-environment
-	POSTGRES_BIN=$(DJANGO)/conda/bin $(RUN_PART) -vv
-
-.PHONY: django-environment
-django-environment: $(DJANGO)/conda/bin/postgres
-	@$(MAKE) --silent VENV=$(DJANGO)/venv PYTHON=$(DJANGO)/conda/bin/python \
-		$(DJANGO)/venv/.installed-test $(DJANGO)/venv/.installed-django
-
-$(DJANGO)/conda/bin/postgres:
+$(TOOLS)/postgres/bin/postgres:
 	@command -v micromamba >/dev/null || { echo "This needs micromamba on the PATH."; exit 2; }
-	micromamba create --yes --quiet --prefix $(abspath $(DJANGO))/conda --override-channels \
-		--channel conda-forge python=3.15 postgresql=18
+	micromamba create --yes --quiet --prefix $(TOOLS)/postgres --override-channels \
+		--channel conda-forge postgresql=18
 
 # With -v, pytest prints the seed of the order.
 order-test: $(INSTALLED)-test
@@ -123,15 +117,14 @@ order-test: $(INSTALLED)-test
 macos-test: $(INSTALLED)-test
 	$(BIN)/python -m tests.support.macos $(PARALLEL) $(PART_OPTIONS)
 
-WINDOWS_PYTHON ?= 3.11
-WINDOWS := build/windows-$(WINDOWS_PYTHON)
+WINDOWS := build/windows-$(PYTHON_VERSION)
 
 windows-test: $(INSTALLED)-test $(WINDOWS)/python
 	$(BIN)/python -u -m tests.support.processes.wine $(WINDOWS)/python $(PART_OPTIONS)
 
 $(WINDOWS)/python: tools/windows_python.sh pyproject.toml requirements/runtime.txt \
 		requirements/test.txt | $(INSTALLED)-release
-	@sh tools/windows_python.sh $(WINDOWS) $(WINDOWS_PYTHON) $(BIN)/uv
+	@sh tools/windows_python.sh $(WINDOWS) $(PYTHON_VERSION) $(BIN)/uv
 
 mutants: $(INSTALLED)-dev  ## Search for a seed that detects each mutant: NAMES=… (long).
 	@nice $(BIN)/python -m tests.simulation.mutants $(NAMES)
@@ -167,13 +160,10 @@ bench-links: $(INSTALLED)-test  ## Run dkv and etcd on slow and distant links; n
 bench-api-server: $(INSTALLED)-test  ## Run a Kubernetes API server from KUBE_BIN=… on dkv and on etcd (BENCH="--pods …").
 	@$(BIN)/python -m benchmarks.api_server $(BENCH)
 
-# Without micromamba, only Django's rows are unavailable.
-bench-breadth bench-queues: $(if $(shell command -v micromamba),django-environment)
-
-bench-breadth: $(INSTALLED)-test  ## Time each feature through each interface, beside etcd (5 minutes): BENCH="--rows …".
+bench-breadth: $(INSTALLED)-test $(INSTALLED)-django  ## Time each feature through each interface, beside etcd (5 minutes): BENCH="--rows …".
 	@$(BIN)/python -m benchmarks.breadth $(if $(ROUNDS),--rounds $(ROUNDS)) $(BENCH)
 
-bench-queues: $(INSTALLED)-test $(INSTALLED)-queues  ## Compare the work queue with other Python queues; needs PostgreSQL and Redis (8 minutes): BENCH="--rows …".
+bench-queues: $(INSTALLED)-test $(INSTALLED)-queues $(INSTALLED)-django  ## Compare the work queue with other Python queues; needs PostgreSQL and Redis (8 minutes): BENCH="--rows …".
 	@$(BIN)/python -m benchmarks.queues $(if $(ROUNDS),--rounds $(ROUNDS)) $(BENCH)
 
 bench-plots: $(INSTALLED)-plots  ## Plot build/bench*.json into docs/plots/.
@@ -276,7 +266,7 @@ packages: $(INSTALLED)-release image  ## Build all that a release publishes: tha
 	@helm package build/chart --destination "$(PACKAGES_DIR)"
 	@cd "$(PACKAGES_DIR)" && sha256sum dkv-* | tee SHA256SUMS
 
-RESOLVE := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 \
+RESOLVE := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version $(PYTHON_VERSION) \
 	--no-annotate --custom-compile-command 'make pins'
 
 pins: $(INSTALLED)-release  ## Pin all dependencies in requirements/ to their newest compatible versions.
@@ -285,12 +275,10 @@ pins: $(INSTALLED)-release  ## Pin all dependencies in requirements/ to their ne
 	$(RESOLVE) pyproject.toml --all-extras -c build/pins.txt -o requirements/runtime.txt
 	for group in $(GROUPS); do \
 		$(RESOLVE) --group $$group -c build/pins.txt -o requirements/$$group.txt || exit; done
-	$(RESOLVE) --group proto -o requirements/proto.txt
 
 # SECURITY.md explains why each of these does not affect dkv.
 IGNORED_ADVISORIES := CVE-2024-35515
 
-# The files are audited one by one, because two of them may pin different versions of a package.
 # With --strict, a package that cannot be looked up is an error.
 audit: $(INSTALLED)-audit  ## Check the pinned dependencies in requirements/ for security advisories (needs PyPI).
 	@status=0; for file in requirements/*.txt; do echo "$$file"; \
@@ -308,7 +296,7 @@ format: $(INSTALLED)-dev  ## Format the code.
 regenerate: $(INSTALLED)-dev  ## Update all generated code, tables, manifests and golden files (a minute).
 	$(BIN)/python -m tools.page_options
 	files=$$($(BIN)/python -m tools.sync_methods) && $(BIN)/ruff format --quiet $$files
-	@$(BIN)/python tools/generate_proto.py --check || $(MAKE) regenerate-proto
+	$(BIN)/python -m tools.generate_proto
 	$(BIN)/python -m tools.docs_tables
 	cp compose/alerts.yml kubernetes/dkv/alerts.yml
 	@if command -v helm >/dev/null; then $(MAKE) regenerate-manifest; \
@@ -316,13 +304,6 @@ regenerate: $(INSTALLED)-dev  ## Update all generated code, tables, manifests an
 	$(BIN)/python -m tests.system.conformance.vectors
 	$(BIN)/python -m tests.storage.golden
 	$(BIN)/python -m tests.golden
-
-# The generator needs Python 3.11 or 3.12, and an older protobuf than the one in .venv, so it gets its
-# own environment.
-regenerate-proto: $(INSTALLED)-release
-	$(BIN)/uv venv --quiet --clear --python $(BIN)/python build/proto
-	$(BIN)/uv pip install --quiet --python build/proto --requirement requirements/proto.txt
-	build/proto/bin/python tools/generate_proto.py
 
 regenerate-manifest:
 	@plain=$$(helm template dkv kubernetes/dkv --no-hooks) && printf '%s\n' \
@@ -341,13 +322,14 @@ clean:  ## Remove build artifacts. Keeps certs/ and the data of `make run` (.dkv
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-$(VENV)/bin/pip:
+$(ENVIRONMENT):
 	@sh tools/venv.sh "$(PYTHON)" "$(VENV)"
+	@touch $@
 
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --use-pep517
 
 # Without a wheel for the platform, pyrage would need Rust to build, and ngh2 a C compiler.
-$(INSTALLED)-runtime: requirements/runtime.txt pyproject.toml | $(VENV)/bin/pip
+$(INSTALLED)-runtime: requirements/runtime.txt pyproject.toml $(ENVIRONMENT)
 	@grep -Ev '^(ngh2|pyrage)==' $< >$(VENV)/required.txt
 	@$(PIP_INSTALL) --requirement $(VENV)/required.txt --editable .
 	@$(PIP_INSTALL) --constraint $< --only-binary pyrage pyrage || \
@@ -358,6 +340,6 @@ $(INSTALLED)-runtime: requirements/runtime.txt pyproject.toml | $(VENV)/bin/pip
 	@$(BIN)/python -m compileall -q -j 0 dkv actors services cli
 	@touch $@
 
-$(GROUPS:%=$(INSTALLED)-%): $(INSTALLED)-%: requirements/%.txt | $(INSTALLED)-runtime
+$(GROUPS:%=$(INSTALLED)-%): $(INSTALLED)-%: requirements/%.txt $(ENVIRONMENT) | $(INSTALLED)-runtime
 	@$(PIP_INSTALL) --requirement $<
 	@touch $@

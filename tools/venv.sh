@@ -1,49 +1,44 @@
 #!/bin/sh
 # Usage: venv.sh PYTHON DIRECTORY
-# Create a virtual environment. If PYTHON is empty, try /usr/bin/python3 and then those on PATH.
-#
-# The system Python is preferred because distributions build it with profile-guided optimisation.
-# With a default pyenv build, nodes use 30 to 50 % more CPU per put.
-#
-# A minimal Debian or Ubuntu lacks the venv module. As root, this script installs it. Otherwise it
-# prints the install command, unless another suitable Python exists.
+# Create a virtual environment, or replace it. If PYTHON is empty, look for the version in
+# .python-version. If that is missing, micromamba installs it into build/python.
 set -eu
-requested_python=$1 venv=$2
-# The system Python of macOS is too old, and Homebrew may install only a name with a version.
-candidates="/usr/bin/python3 python3 python3.15 python3.14 python3.13 python3.12 python3.11"
+python=$1 venv=$2
+read -r version <.python-version
 
-is_supported() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; }
-has_venv() { "$1" -c 'import ensurepip, venv' 2>/dev/null; }
-venv_package() { "$1" -c 'import sys; print("python%d.%d-venv" % sys.version_info[:2])'; }
-may_install() { [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; }
-install_venv() {
-    echo "Installing $(venv_package "$1") ..."
-    apt-get update -qq || return 1
-    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "$(venv_package "$1")" >/dev/null
+# Run it, because pyenv puts a name on the PATH even for a version that is not selected.
+is_supported() {
+    "$1" -c "import sys; sys.exit(sys.version_info < (${version%.*}, ${version#*.}))" 2>/dev/null
 }
+has_venv() { "$1" -c 'import ensurepip' 2>/dev/null; }
+fail() { printf '%s\n' "$@" >&2; exit 1; }
 
-interpreter=""
-for python in ${requested_python:-$candidates}; do
-    is_supported "$python" || continue
-    if has_venv "$python" || { may_install && install_venv "$python" && has_venv "$python"; }; then
-        interpreter=$python
-        break
-    fi
-done
-if [ -z "$interpreter" ]; then
-    for python in ${requested_python:-$candidates}; do
-        is_supported "$python" || continue
-        echo "$python has no venv module. Install it, then run make again:" >&2
-        echo "    sudo apt-get install $(venv_package "$python")" >&2
-        exit 1
+if [ -n "$python" ]; then
+    is_supported "$python" || fail "dkv needs Python $version, and PYTHON=$python is older or missing."
+else
+    # uv installs into ~/.local/bin, which only a new shell may have on its PATH.
+    for python in "python$version" python3 "${HOME:-}/.local/bin/python$version" "$PWD/build/python/bin/python"; do
+        if is_supported "$python"; then break; fi
     done
-    python=${requested_python:-python3}
-    version=$("$python" -V 2>/dev/null || echo missing)
-    echo "dkv requires Python 3.11 or newer, but $python is $version." >&2
-    [ "$(uname)" != Darwin ] || echo "To install a newer one, run: brew install python" >&2
-    echo "To use another interpreter, run: make PYTHON=/path/to/python3" >&2
-    exit 1
 fi
-echo "Setting up $venv with $("$interpreter" -V) from $(command -v "$interpreter") (first run only) ..."
-rm -rf "$venv"
-"$interpreter" -m venv "$venv"
+if ! is_supported "$python"; then
+    install="curl -LsSf https://astral.sh/uv/install.sh | sh && ~/.local/bin/uv python install $version"
+    command -v micromamba >/dev/null ||
+        fail "dkv needs Python $version. Install it with this command, then run make again:" "    $install"
+    echo "Installing Python $version into build/python ..."
+    rm -rf build/python
+    micromamba create --yes --quiet --prefix "$PWD/build/python" \
+        --override-channels --channel conda-forge "python=$version"
+fi
+# Debian and Ubuntu have the venv module in a package of its own.
+if ! has_venv "$python" && [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then
+    echo "Installing python$version-venv ..."
+    apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "python$version-venv" >/dev/null || true
+fi
+has_venv "$python" || fail "$python has no venv module. Install it, then run make again:" \
+    "    sudo apt-get install python$version-venv"
+
+# The interpreter may be that of the environment that is about to be deleted.
+python=$("$python" -c 'import os, sys; print(os.path.realpath(sys.executable))')
+echo "Setting up $venv with $("$python" -V) from $python ..."
+"$python" -m venv --clear "$venv"

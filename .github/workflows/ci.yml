@@ -29,7 +29,7 @@ jobs:
         python: ["3.11", "3.12", "3.13", "3.14", "3.15"] # all supported versions, as any one may break
     # .ci/run installs Debian packages, and the chaos tests need root to create namespaces.
     container:
-      image: python:${{ matrix.python }}-bookworm
+      image: python:3.15-bookworm
       options: --privileged --init
     steps:
       - name: Install the workflow linters

@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from fnmatch import fnmatchcase
 from functools import partial
+from importlib.util import find_spec
 from statistics import median
 
 from benchmarks.breadth import django_tasks
@@ -30,7 +31,6 @@ from benchmarks.harness import cleanup, machine
 from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.processes import StartupError
 from benchmarks.harness.results import format_number, format_table
-from benchmarks.queues.django_commands import find_django_python
 
 _MIN_SIZE = 20
 _Results = dict[str, Sample]  # By interface.
@@ -146,12 +146,9 @@ def _compare(args: argparse.Namespace) -> None:
     for name, section in SECTIONS.items():
         if not (rows := _select(name, args.rows)):
             continue
-        if name == "django":
-            try:
-                find_django_python()
-            except machine.SetupError as error:
-                print(f"\nDjango is left out: {error}")
-                continue
+        if name == "django" and not find_spec("django"):
+            print("\nDjango is left out: `make bench-breadth` installs it")
+            continue
         results = [_measure_section(section, rows, size, args) for size in args.sizes]
         lines = [header]
         for row, small, large in zip(rows, *results, strict=True):

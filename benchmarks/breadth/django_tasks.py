@@ -1,12 +1,13 @@
-"""A process with Django, which needs another interpreter, and runs one statement at a time."""
+"""A process with Django, which runs one statement at a time."""
 
 import subprocess
+import sys
 
 from benchmarks.breadth import inputs
 from benchmarks.breadth.scene import DkvScene
 from benchmarks.harness import machine
 from benchmarks.harness.closed_loop import RunFailedError
-from benchmarks.queues.django_commands import build_dkv_settings, find_django_python
+from benchmarks.queues.django_commands import build_dkv_settings
 from benchmarks.queues.handlers import REPORTS_VARIABLE
 from dkv.recipes import WorkQueue
 from tests.support.waiting import wait_until
@@ -28,7 +29,7 @@ def fill(scene: DkvScene) -> None:
     environment = scene.environment | build_dkv_settings(prefix="app", keep_results=3_600)
     environment["PYTHONPATH"] += f":{machine.ROOT}"
     environment[REPORTS_VARIABLE] = str(reports)
-    django = [find_django_python(), "-m", "django"]
+    django = [sys.executable, "-m", "django"]
     shell = subprocess.Popen(
         [*django, "shell", "--no-imports", "-c", _SHELL],
         env=environment,

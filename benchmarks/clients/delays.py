@@ -5,7 +5,6 @@ sync; a preloaded library could not, because Go makes its system calls without l
 pass through a `delay_line`, in a network namespace that only this cluster and its clients use.
 """
 
-import ctypes
 import os
 import re
 import shutil
@@ -21,7 +20,6 @@ from tests.support.host.privileges import drop_capabilities
 from tests.support.processes.network import run_privileged
 
 _PACKAGES = {"strace": "strace", "ip": "iproute2", "ss": "iproute2", "unshare": "util-linux"}
-_CLONE_NEWNET = 0x4000_0000
 _DEVICE = "delayed"
 _HOST = "127.0.0.1"
 _SYNC_LOG = "syncs.log"
@@ -52,9 +50,7 @@ def find_obstacle() -> str:
 
 def create_delayed_store(create: Callable[..., Store], delays: Delays, directory: Path) -> Store:
     """Move this thread to a network with delays, drop its capabilities, and create a cluster."""
-    # Python has `os.unshare` only from 3.12 on.
-    if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):
-        raise OSError(ctypes.get_errno(), "cannot create a network namespace")
+    os.unshare(os.CLONE_NEWNET)
     run_privileged("ip", "link", "set", "lo", "up")
     store = create(directory, wrapper=_delay_syncs(delays.sync_ms, directory / _SYNC_LOG))
     _delay_loopback(delays.round_trip_ms, store.internal_ports())

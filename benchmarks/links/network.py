@@ -4,8 +4,8 @@ Each member reaches the others through a TUN device. A token bucket limits what 
 `delay_line` delivers it. Clients use the bridge instead, so they are neither slowed nor counted.
 """
 
-import ctypes
 import json
+import os
 import socket
 import subprocess
 import time
@@ -97,9 +97,7 @@ class SlowNetwork(Network):
 
         def open_inside() -> socket.socket:
             with open(f"/run/netns/{name}", "rb") as namespace:
-                # Python has `os.setns` only from 3.12 on.
-                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
-                    raise OSError(ctypes.get_errno(), f"cannot enter the namespace of {name}")
+                os.setns(namespace)
             return socket.socket(type=socket.SOCK_DGRAM)
 
         # Only the thread enters the namespace, and the socket stays there when the thread ends.

@@ -3,13 +3,12 @@
 import json
 import os
 import subprocess
+import sys
 import time
 from contextlib import AsyncExitStack
 from typing import Any
 from urllib.parse import urlsplit
 
-from benchmarks.harness import machine
-from benchmarks.harness.machine import SetupError
 from benchmarks.queues.commands import CommandLibrary
 from benchmarks.queues.dkv_command import QueueWork
 from benchmarks.queues.library import create_job
@@ -29,17 +28,6 @@ fields = {name: getattr(first, name) for name in names}
 DBTaskResult.objects.bulk_create(DBTaskResult(**fields) for _ in range(%d - 1))
 connection.cursor().execute("ANALYZE")
 """
-
-
-def find_django_python() -> str:
-    """Return the interpreter that has Django, or raise `SetupError`."""
-    default = machine.ROOT / "build/django/venv/bin/python"
-    if not os.path.exists(python := os.environ.get("DJANGO_PYTHON") or str(default)):
-        raise SetupError(
-            f"{python} is missing; run `make django-environment`, or set DJANGO_PYTHON to an "
-            "interpreter with dkv and requirements/django.txt"
-        )
-    return python
 
 
 def _build_environment(**settings: object) -> dict[str, str]:
@@ -64,7 +52,7 @@ class DkvWorker(QueueWork):
         self._name += "/default"
 
     def build_commands(self, processes: int) -> list[list[str]]:
-        return [[find_django_python(), "-m", "django", "dkv_worker", f"--processes={processes}"]]
+        return [[sys.executable, "-m", "django", "dkv_worker", f"--processes={processes}"]]
 
     def build_environment(self) -> dict[str, str]:
         return super().build_environment() | build_dkv_settings(**self._options)
@@ -78,11 +66,11 @@ class DatabaseWorker(CommandLibrary):
 
     async def prepare(self, backlog: int) -> None:
         script = f"from {_PROJECT}.tasks import handle\n{_FILL_TABLE % (create_job(), backlog)}"
-        command = [find_django_python(), "-m", "django", "shell", "--no-imports", "-c", script]
+        command = [sys.executable, "-m", "django", "shell", "--no-imports", "-c", script]
         subprocess.run(command, env=os.environ | self.build_environment(), check=True)
 
     def build_commands(self, processes: int) -> list[list[str]]:
-        command = [find_django_python(), "-m", "django", "db_worker", "--no-startup-delay"]
+        command = [sys.executable, "-m", "django", "db_worker", "--no-startup-delay"]
         return [command] * processes
 
     def build_environment(self) -> dict[str, str]:

@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from benchmarks.harness.results import Run
 from benchmarks.harness.rounds import Contender
-from benchmarks.queues.django_commands import find_django_python
 from benchmarks.queues.systems import PEERS, System
 from benchmarks.queues.workloads import WARM_UP_S, Load
 
@@ -80,7 +79,6 @@ def plan(row: Row, systems: Mapping[str, System], seconds: float, large: int) ->
     ]
     pairs = [("dkv3", "previous3"), *(("dkv1", other) for other in ("previous1", *PEERS))]
     if row.kind == "django" and "dkv1" in systems:
-        find_django_python()  # The driver would only report that it has failed.
         label, library = "dkv1, keep_results", _COMMANDS["django"]["dkv1"]
         run = _Runner(
             systems["dkv1"], workload, library, row, seconds, keep_results=_KEEP_RESULTS_S

@@ -17,7 +17,6 @@ from benchmarks.harness import cleanup, machine
 from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.machine import SetupError
 from benchmarks.harness.processes import Processes
-from benchmarks.queues.django_commands import find_django_python
 from benchmarks.queues.workloads import Load, Result
 from tests.support.processes import releases
 from tests.support.processes.cluster import Cluster
@@ -92,12 +91,10 @@ def start_system(stack: ExitStack, name: str, peer_python: str) -> System:
         source = machine.ROOT if name.startswith("dkv") else _extract_previous_release(directory)
         server = _start_dkv(stack, directory, source, int(name[-1]))
         return System(stack, name, server, sys.executable, source)
-    if name == "django-tasks-db":
-        peer_python = find_django_python()
     script = f"from importlib.metadata import version; print(version({name!r}))"
     version = subprocess.run([peer_python, "-c", script], capture_output=True, text=True)
     if version.returncode:
-        raise SetupError(f"{peer_python} lacks {name}; install requirements/queues.txt")
+        raise SetupError(f"{peer_python} lacks {name}; `make bench-queues` installs it")
     server = (_start_redis if name in ("rq", "celery") else _start_postgres)(stack, directory)
     description = f"{version.stdout.strip()}; {PEERS[name]}. {server.description}"
     return System(stack, name, server._replace(description=description), peer_python, machine.ROOT)

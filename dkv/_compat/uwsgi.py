@@ -5,7 +5,7 @@ thread holds or awaits the GIL, and the worker then deadlocks, often before it r
 If that process is a master, it also reloads itself by closing every file descriptor and calling
 `exec`, without telling Python. libzmq aborts the process if it touches a socket in between.
 
-So the background thread refuses to start without the options that make it safe. After a mere
+So the background thread refuses to start without the option that makes it safe. After a mere
 warning, a worker would first hang in production. `--py-call-uwsgi-fork-hooks` does not cover the
 reload. Pausing the thread until the fork does not work, because the master forks again at any time.
 """
@@ -28,17 +28,12 @@ def check_uwsgi_options() -> None:
     uwsgi = _find_uwsgi()
     if uwsgi is None:
         return
-    problems = {}
-    if not uwsgi.has_threads:
-        problems["--enable-threads"] = "uWSGI would stop between requests"
     # Without a master, the process that loads the application forks all workers but the first.
     will_fork = not uwsgi.masterpid() and uwsgi.worker_id() == 0 and uwsgi.numproc > 1
     if will_fork or is_uwsgi_master():
-        problems["--lazy-apps"] = "is not safe in the process from which uWSGI forks its workers"
-    if problems:
         raise Misconfigured(
-            "dkv's leases, locks, watches, listeners and recipes need a thread, which "
-            f"{', and which '.join(problems.values())}; start uWSGI with `{' '.join(problems)}`"
+            "dkv's leases, locks, watches, listeners and recipes need a thread, which is not safe "
+            "in the process from which uWSGI forks its workers; start uWSGI with `--lazy-apps`"
         )
 
 

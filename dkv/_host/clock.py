@@ -68,8 +68,7 @@ def replaceable_monotonic_s() -> float:
 
 def is_ahead_of_real_time(seconds: float) -> bool:
     """Return whether a monotonic time is too far ahead of `monotonic_s` to be a real one."""
-    # On Windows before Python 3.13, `time.monotonic` reads another counter, which drifts.
-    return seconds > monotonic_s() + (86_400 if sys.platform == "win32" else 1)
+    return seconds > monotonic_s() + 1
 
 
 def lease_clock() -> float:

@@ -1,8 +1,7 @@
 """Find and open files, detect changes to them, and sync directories.
 
 Use `exists`, `is_file`, `is_dir` and `list_matching` wherever the answer decides about data, keys
-or backups. The standard library takes a file that it cannot examine for a missing one: `os.path`
-and `Path.glob` in every version, and `Path.exists` and its relatives from Python 3.14.
+or backups. The standard library takes a file that it cannot examine for a missing one.
 """
 
 import os

@@ -162,15 +162,13 @@ class ThreadRetry:
             Its result, or None if no thread is available. Call `pause` before the next attempt.
 
         Raises:
-            RuntimeError: The interpreter refuses threads because it is shutting down.
+            PythonFinalizationError: The interpreter refuses threads because it is shutting down.
         """
         try:
             call = start(*args)
+        except PythonFinalizationError:
+            raise  # The shutdown may itself be waiting for this recipe.
         except RuntimeError as error:
-            # Before Python 3.13, only the message tells a shortage from a shutdown, which may
-            # itself be waiting for this recipe.
-            if "can't start new thread" not in str(error):
-                raise
             self._log.record_failure(error)
             return None
         # With fewer threads than calls, each of them would otherwise log an end of the shortage.

@@ -44,7 +44,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Self, overload
+from typing import Any, Generic, Self, TypeVar, overload
 
 from dkv import lowlevel
 from dkv._compat.process_identity import ProcessIdentity, current_process
@@ -89,15 +89,7 @@ from dkv.recipes._snapshot import (
     StateBuilder,
 )
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    T = TypeVar("T", default=bytes)
-else:
-    from typing import TYPE_CHECKING, TypeVar
-
-    # Python supports `default` at run time only since 3.13.
-    T = TypeVar("T")
+T = TypeVar("T", default=bytes)
 DefaultT = TypeVar("DefaultT")
 
 # Several rounds fit into `stale_after`, so that a leader election does not make the cache stale.

@@ -1,22 +1,14 @@
 """`Discovery`: a cache of the instances that `Registration` announces."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TypeVar
 
 from dkv.client import AsyncClient, Client
 from dkv.recipes._base import Key, logger, name_prefix, to_text
 from dkv.recipes._cache import AsyncCache, Cache
 from dkv.recipes._snapshot import CacheChange
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    T = TypeVar("T", default=str)
-else:
-    from typing import TypeVar
-
-    # Python supports `default` at run time only since 3.13.
-    T = TypeVar("T")
+T = TypeVar("T", default=str)
 
 
 class _InstanceFilter:

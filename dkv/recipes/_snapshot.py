@@ -10,6 +10,7 @@ another compiled dependency.
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, ValuesView
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from math import isqrt
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
@@ -63,8 +64,6 @@ class CacheTable(Generic[T]):
     base: dict[str, CacheEntry[T]] = field(default_factory=dict)
     recent: dict[str, CacheEntry[T] | None] = field(default_factory=dict)
     size: int = 0
-    # Not a `cached_property`, whose lock in Python 3.11 could be held during a fork.
-    _sorted_values: tuple[T, ...] | None = field(default=None, init=False, compare=False)
 
     def get(self, key: str) -> CacheEntry[T] | None:
         """Return a key's entry, if it has one."""
@@ -80,13 +79,11 @@ class CacheTable(Generic[T]):
                 entries[key] = entry
         return entries
 
+    @cached_property
     def sorted_values(self) -> tuple[T, ...]:
-        """Return the decoded values, sorted by key. They are collected on the first call."""
-        if (values := self._sorted_values) is None:
-            entries = self.merged()
-            values = tuple([entries[key].decoded for key in sorted(entries)])
-            object.__setattr__(self, "_sorted_values", values)
-        return values
+        """The decoded values, sorted by key."""
+        entries = self.merged()
+        return tuple([entries[key].decoded for key in sorted(entries)])
 
     def updated(self, changes: dict[str, CacheEntry[T] | None]) -> "CacheTable[T]":
         """Return a table that includes these changes."""
@@ -146,7 +143,7 @@ class _SnapshotValues(ValuesView[T]):
         self._table = table
 
     def __iter__(self) -> Iterator[T]:
-        return iter(self._table.sorted_values())
+        return iter(self._table.sorted_values)
 
 
 @dataclass(frozen=True)

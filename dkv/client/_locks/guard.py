@@ -6,7 +6,6 @@ whose body they cannot protect.
 """
 
 import inspect
-import sys
 from collections.abc import Callable
 from contextlib import AsyncContextDecorator, ContextDecorator, asynccontextmanager, contextmanager
 from functools import partial, wraps
@@ -30,7 +29,7 @@ class _Guard(ContextDecorator):
         return self._manager.__exit__(*error)
 
     def __call__(self, function: _Function) -> Any:
-        # Python 3.15 could protect these. But a task that waited for the permit would block the
+        # contextlib could protect these. But a task that waited for the permit would block the
         # event loop, and with it the task that has to release the permit.
         if any(map(_is_async, _find_bodies(function))):
             raise TypeError(
@@ -53,8 +52,8 @@ class _AsyncGuard(AsyncContextDecorator):
         return await self._manager.__aexit__(*error)
 
     def __call__(self, function: _Function) -> Any:
-        if sys.version_info >= (3, 15) and not any(map(_is_generator, _find_bodies(function))):
-            # From this version on, contextlib awaits only the result of a coroutine function.
+        if not any(map(_is_generator, _find_bodies(function))):
+            # contextlib awaits only the result of a coroutine function.
             function = _await_result(function)
         return _decorate(self._manager, function)
 
@@ -88,12 +87,7 @@ def _find_bodies(function: _Function) -> tuple[object, object]:
 
 
 def _is_async(function: object) -> bool:
-    if sys.version_info >= (3, 12):
-        from inspect import iscoroutinefunction
-    else:
-        # Only this version sees the mark on a function such as Django's async views.
-        from asyncio import iscoroutinefunction
-    return iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
 def _is_generator(function: object) -> bool:

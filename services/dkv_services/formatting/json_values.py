@@ -4,6 +4,7 @@ import json
 import re
 from base64 import b64decode, b64encode
 from datetime import datetime
+from functools import cache
 from json.encoder import encode_basestring
 from typing import Any
 
@@ -22,10 +23,11 @@ def _bytes_to_json(value: object) -> str | JsonObject:
         return {"base64": b64encode(value).decode()}
 
 
-_ENCODERS = {
-    flag: json.JSONEncoder(ensure_ascii=flag, check_circular=False, default=_bytes_to_json).encode
-    for flag in (False, True)
-}
+@cache
+def _create_encoder(indent: int | None, ensure_ascii: bool) -> json.JSONEncoder:
+    return json.JSONEncoder(
+        indent=indent, ensure_ascii=ensure_ascii, check_circular=False, default=_bytes_to_json
+    )
 
 
 def to_json_value(value: Any) -> Any:
@@ -70,13 +72,12 @@ def dump_json(value: Any, indent: int | None = None, *, ensure_ascii: bool = Fal
         indent: The spaces per level of nesting, at least 1, or None for a single line.
         ensure_ascii: Also escape the printable characters outside ASCII.
     """
+    encode = _create_encoder(indent, ensure_ascii).encode
     try:
-        line = _escape_unprintable(_ENCODERS[ensure_ascii](value))
-        return line if indent is None else _indent(line, indent)
-    except (TypeError, ValueError):
-        # A dict has bytes as a key, or there is a NaN, an infinity or a lone surrogate to indent.
-        text = json.dumps(to_json_value(value), ensure_ascii=ensure_ascii, indent=indent)
-        return _escape_unprintable(text)
+        text = encode(value)
+    except TypeError:  # A dict has bytes as a key.
+        text = encode(to_json_value(value))
+    return _escape_unprintable(text)
 
 
 def dump_bytes(value: bytes) -> str:
@@ -87,16 +88,11 @@ def dump_bytes(value: bytes) -> str:
         return dump_json(value)
 
 
-def _indent(line: str, spaces: int) -> str:
-    """Indent JSON in C, which the standard library does only from Python 3.14 on."""
-    import msgspec  # Imported lazily: `dkvctl --help` does not need it.
-
-    return msgspec.json.format(line, indent=spaces)
-
-
 def _escape_unprintable(text: str) -> str:
     # The encoder has escaped the control characters that sort before "~".
-    return text if text.isprintable() else re.sub(r"[^\0-~]+", _escape_match, text)
+    if text.replace("\n", "").isprintable():
+        return text
+    return re.sub(r"[^\0-~]+", _escape_match, text)
 
 
 def _escape_match(match: re.Match[str]) -> str:

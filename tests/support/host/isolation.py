@@ -24,7 +24,7 @@ _PASSED_VARIABLES = (
     *_SEARCH_PATHS,
     # The options of the suites.
     *("CI", "DKV_SEED", "DKV_TEST_PORT", "BASE_IMAGE", "LINUX_HOST_URL", "PYTEST_*", "COVERAGE_*"),
-    *("KUBE_CLUSTER", "KUBE_LOAD", "KUBE_IMAGE", "KUBE_DNS_CACHE", "DJANGO_PYTHON"),
+    *("KUBE_CLUSTER", "KUBE_LOAD", "KUBE_IMAGE", "KUBE_DNS_CACHE"),
     # The operating system and the interpreter.
     *("USER", "LOGNAME", "TMPDIR", "TEMP", "TMP", "TZ", "TZDIR", "LANG", "LC_ALL", "LC_CTYPE"),
     *("*LIBRARY_PATH", "NIX_*", "XDG_RUNTIME_DIR"),

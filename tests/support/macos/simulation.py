@@ -56,8 +56,7 @@ def install() -> None:
     for module, names in _MISSING_ATTRIBUTES.items():
         for name in names.split():
             vars(module).pop(name, None)
-    if hasattr(os, "process_cpu_count"):
-        os.process_cpu_count = os.cpu_count  # Linux's version needs sched_getaffinity.
+    os.process_cpu_count = os.cpu_count  # Linux's version needs sched_getaffinity.
     os.__all__[:] = [name for name in os.__all__ if hasattr(os, name)]
     sys.addaudithook(_audit)
 

@@ -283,8 +283,8 @@ class Cluster:
         process = self.processes[name]
         process.send_signal(signal.SIGSTOP)
         # The node's other threads keep serving until one thread has been scheduled to take the
-        # signal. macOS has `waitid` only from Python 3.13 on.
-        if process.returncode is None and hasattr(os, "waitid"):
+        # signal.
+        if process.returncode is None:
             os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def resume(self, name: str) -> None:

@@ -22,7 +22,7 @@ from tests.support.processes.cluster import Cluster
 
 _PRELUDE = """
 import asyncio, atexit, gc, os, signal, sys, threading, time, warnings
-# Python 3.12 and later warn when a multi-threaded process forks.
+# Python warns when a multi-threaded process forks.
 warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 from dkv.client import *
 from dkv._errors import DkvError

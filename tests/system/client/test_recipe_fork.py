@@ -302,7 +302,7 @@ async def main():
     try:
         await fork_in_blocks()
     except SystemExit as error:
-        os._exit(error.code)  # With Python 3.14, asyncio cannot end a task in a forked child.
+        os._exit(error.code)  # asyncio cannot end a task in a forked child.
     except Exception:
         os._exit(1)
 

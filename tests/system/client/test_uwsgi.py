@@ -1,7 +1,6 @@
-"""Applications under real uWSGI, which forks from C, and in older versions stops threads."""
+"""Applications under real uWSGI, which forks from C."""
 
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -17,12 +16,8 @@ from tests.support.processes.cluster import Cluster
 from tests.support.processes.metrics import http_get
 from tests.support.waiting import wait_until
 
-# uWSGI embeds one version of Python, which must be able to import this environment's packages.
-NAME = f"uwsgi_python{sys.version_info.major}{sys.version_info.minor}"
-UWSGI = shutil.which("uwsgi", path=Path(sys.executable).parent) or shutil.which(NAME) or ""
-pytestmark = pytest.mark.skipif(not UWSGI, reason=f"needs {NAME}, or uwsgi in the environment")
+UWSGI = str(Path(sys.executable).with_name("uwsgi"))  # The package pyuwsgi installs it.
 
-THREADS = "--enable-threads"
 LAZY = "--lazy-apps"
 PRELUDE = """
 import os, uwsgi
@@ -131,7 +126,7 @@ def add_under_lock():
     with kv.lock(prefix + "lock"):
         return add()
 """
-    command = build_command(tmp_path, source, f"{THREADS} --master --processes 2")
+    command = build_command(tmp_path, source, "--master --processes 2")
     with serve(command, environment) as call:
         assert [call("add_under_lock") for _ in range(4)] == ["1", "2", "3", "4"]
 
@@ -152,7 +147,7 @@ def test_idle_workers_keep_their_locks_and_follow_a_cache(
     options: str,
     workers: int,
 ) -> None:
-    command = build_command(tmp_path, RECIPES, f"{THREADS} {options} --processes {workers}")
+    command = build_command(tmp_path, RECIPES, f"{options} --processes {workers}")
     with shared_node.client(timeout=60) as kv:
         kv.put(f"{prefix}flags/a", "old")
         with serve(command, environment) as call:
@@ -167,23 +162,14 @@ def test_idle_workers_keep_their_locks_and_follow_a_cache(
 
 
 @pytest.mark.parametrize(
-    ("options", "advice"),
-    [
-        (f"{THREADS} --master", LAZY),
-        (f"{THREADS} --processes 2", LAZY),
-        (f"{THREADS} --master --py-call-uwsgi-fork-hooks", LAZY),
-        ("", THREADS),
-        ("--master", f"{THREADS} {LAZY}"),
-    ],
+    "options", ["--master", "--processes 2", "--master --py-call-uwsgi-fork-hooks"]
 )
 def test_missing_option_is_named_at_once(
-    tmp_path: Path, environment: dict[str, str], options: str, advice: str
+    tmp_path: Path, environment: dict[str, str], options: str
 ) -> None:
-    if THREADS in advice and "true by default" in subprocess.getoutput(f"{UWSGI} --help"):
-        pytest.skip("this uWSGI always enables threads")
     # The application ends uWSGI in any case, so that the test cannot hang.
     source = 'Cache(kv, prefix).start()\nraise RuntimeError("the cache has started")'
     command = build_command(tmp_path, source, f"{options} --http-socket 127.0.0.1:0")
     log = subprocess.run(command, env=environment, capture_output=True, text=True).stderr
     assert "Misconfigured" in log
-    assert f"start uWSGI with `{advice}`" in log
+    assert f"start uWSGI with `{LAZY}`" in log

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shutil
 import signal
 import socket
 import sys
@@ -133,13 +132,8 @@ def test_web_server_follows_the_flag(examples: ExampleRunner, tmp_path: Path, co
 
 
 def find_server(name: str) -> list[str]:
-    """Return the command that starts a web server with this Python, or skip the test."""
-    if name == "gunicorn":
-        pytest.importorskip(name)
-        return [sys.executable, "-m", name]
-    # uWSGI embeds one version of Python, which Debian puts into the program's name.
-    program = f"{name}_python{sys.version_info.major}{sys.version_info.minor}"
-    return [shutil.which(program) or pytest.skip(f"needs {program}")]
+    """Return the command that starts a web server with this Python."""
+    return [str(Path(sys.executable).with_name(name))]
 
 
 def test_watches_guide(examples: ExampleRunner) -> None:

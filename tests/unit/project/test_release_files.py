@@ -1,4 +1,4 @@
-"""The release files agree on the version, the supported Python versions and the pins."""
+"""The release files agree on the version, the version of Python and the pins."""
 
 import re
 import subprocess
@@ -7,7 +7,6 @@ from itertools import chain, product
 from pathlib import Path
 
 import pytest
-import yaml
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
@@ -39,12 +38,19 @@ def test_upgrade_guide_installs_exactly_this_version() -> None:
     assert _find(r"pip install .*==([^']+)'", "docs/operations/upgrade.md") == [__version__]
 
 
-def test_ci_runs_every_supported_python() -> None:
-    versions = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
-    job = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["test"]
-    assert PROJECT["requires-python"] == f">={versions[0]}"
-    assert job["strategy"]["matrix"]["python"] == versions
-    assert ".ci/run" in [step.get("run") for step in job["steps"]]
+def test_files_agree_on_the_version_of_python() -> None:
+    [version] = _find(r"^.+", ".python-version")
+    assert PROJECT["requires-python"] == f">={version}"
+    assert re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"])) == [version]
+    assert PYPROJECT["tool"]["mypy"]["python_version"] == version
+    for file in ("compose/Dockerfile", ".github/workflows/ci.yml"):
+        assert set(_find(r"\bpython:(3\.\d+)", file)) == {version}
+
+
+def test_lower_bound_of_protobuf_runs_the_generated_code() -> None:
+    generated = "services/dkv_services/etcd/proto/etcd_pb2.py"
+    [compiler] = _find(r"^# Protobuf Python Version: (\S+)", generated)
+    assert f"protobuf>={compiler}" in REQUIREMENTS
 
 
 def test_every_nightly_part_is_scheduled_and_documented() -> None:

@@ -342,8 +342,7 @@ class Database:
             self.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         elif orderly:
             # SQLite checkpoints when it closes, and would take the space that the next start needs.
-            # An interrupt prevents that. SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE needs Python 3.12.
-            self.connection.interrupt()
+            self.connection.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE)
         self._exit_stack.close()
 
 

@@ -11,28 +11,28 @@ programs that import both dkv and an etcd client.
 After changing this file, run `make regenerate`.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _AlarmType:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _AlarmTypeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_AlarmType.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _AlarmTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AlarmType.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     NONE: _AlarmType.ValueType  # 0
     NOSPACE: _AlarmType.ValueType  # 1
     CORRUPT: _AlarmType.ValueType  # 2
@@ -43,50 +43,54 @@ class AlarmType(_AlarmType, metaclass=_AlarmTypeEnumTypeWrapper):
 NONE: AlarmType.ValueType  # 0
 NOSPACE: AlarmType.ValueType  # 1
 CORRUPT: AlarmType.ValueType  # 2
-global___AlarmType = AlarmType
+Global___AlarmType: _TypeAlias = AlarmType  # noqa: Y015
 
-@typing.final
-class KeyValue(google.protobuf.message.Message):
+@_typing.final
+class KeyValue(_message.Message):
     """---- Common types ----"""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    CREATE_REVISION_FIELD_NUMBER: builtins.int
-    MOD_REVISION_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    LEASE_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    create_revision: builtins.int
-    mod_revision: builtins.int
-    version: builtins.int
-    value: builtins.bytes
-    lease: builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    CREATE_REVISION_FIELD_NUMBER: _builtins.int
+    MOD_REVISION_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    create_revision: _builtins.int
+    mod_revision: _builtins.int
+    version: _builtins.int
+    value: _builtins.bytes
+    lease: _builtins.int
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        create_revision: builtins.int = ...,
-        mod_revision: builtins.int = ...,
-        version: builtins.int = ...,
-        value: builtins.bytes = ...,
-        lease: builtins.int = ...,
+        key: _builtins.bytes = ...,
+        create_revision: _builtins.int = ...,
+        mod_revision: _builtins.int = ...,
+        version: _builtins.int = ...,
+        value: _builtins.bytes = ...,
+        lease: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["create_revision", b"create_revision", "key", b"key", "lease", b"lease", "mod_revision", b"mod_revision", "value", b"value", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "key", b"key", "lease", b"lease", "mod_revision", b"mod_revision", "value", b"value", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValue = KeyValue
+Global___KeyValue: _TypeAlias = KeyValue  # noqa: Y015
 
-@typing.final
-class Event(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Event(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     class _EventType:
-        ValueType = typing.NewType("ValueType", builtins.int)
-        V: typing_extensions.TypeAlias = ValueType
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
 
-    class _EventTypeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[Event._EventType.ValueType], builtins.type):
-        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    class _EventTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Event._EventType.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
         PUT: Event._EventType.ValueType  # 0
         DELETE: Event._EventType.ValueType  # 1
 
@@ -94,62 +98,69 @@ class Event(google.protobuf.message.Message):
     PUT: Event.EventType.ValueType  # 0
     DELETE: Event.EventType.ValueType  # 1
 
-    TYPE_FIELD_NUMBER: builtins.int
-    KV_FIELD_NUMBER: builtins.int
-    PREV_KV_FIELD_NUMBER: builtins.int
-    type: global___Event.EventType.ValueType
-    @property
-    def kv(self) -> global___KeyValue: ...
-    @property
-    def prev_kv(self) -> global___KeyValue: ...
+    TYPE_FIELD_NUMBER: _builtins.int
+    KV_FIELD_NUMBER: _builtins.int
+    PREV_KV_FIELD_NUMBER: _builtins.int
+    type: Global___Event.EventType.ValueType
+    @_builtins.property
+    def kv(self) -> Global___KeyValue: ...
+    @_builtins.property
+    def prev_kv(self) -> Global___KeyValue: ...
     def __init__(
         self,
         *,
-        type: global___Event.EventType.ValueType = ...,
-        kv: global___KeyValue | None = ...,
-        prev_kv: global___KeyValue | None = ...,
+        type: Global___Event.EventType.ValueType = ...,
+        kv: Global___KeyValue | None = ...,
+        prev_kv: Global___KeyValue | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["kv", b"kv", "prev_kv", b"prev_kv"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["kv", b"kv", "prev_kv", b"prev_kv", "type", b"type"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["kv", b"kv", "prev_kv", b"prev_kv"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kv", b"kv", "prev_kv", b"prev_kv", "type", b"type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Event = Event
+Global___Event: _TypeAlias = Event  # noqa: Y015
 
-@typing.final
-class ResponseHeader(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ResponseHeader(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_ID_FIELD_NUMBER: builtins.int
-    MEMBER_ID_FIELD_NUMBER: builtins.int
-    REVISION_FIELD_NUMBER: builtins.int
-    RAFT_TERM_FIELD_NUMBER: builtins.int
-    cluster_id: builtins.int
-    member_id: builtins.int
-    revision: builtins.int
-    raft_term: builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    MEMBER_ID_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    RAFT_TERM_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.int
+    member_id: _builtins.int
+    revision: _builtins.int
+    raft_term: _builtins.int
     def __init__(
         self,
         *,
-        cluster_id: builtins.int = ...,
-        member_id: builtins.int = ...,
-        revision: builtins.int = ...,
-        raft_term: builtins.int = ...,
+        cluster_id: _builtins.int = ...,
+        member_id: _builtins.int = ...,
+        revision: _builtins.int = ...,
+        raft_term: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster_id", b"cluster_id", "member_id", b"member_id", "raft_term", b"raft_term", "revision", b"revision"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "member_id", b"member_id", "raft_term", b"raft_term", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ResponseHeader = ResponseHeader
+Global___ResponseHeader: _TypeAlias = ResponseHeader  # noqa: Y015
 
-@typing.final
-class RangeRequest(google.protobuf.message.Message):
+@_typing.final
+class RangeRequest(_message.Message):
     """---- KV service ----"""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     class _SortOrder:
-        ValueType = typing.NewType("ValueType", builtins.int)
-        V: typing_extensions.TypeAlias = ValueType
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
 
-    class _SortOrderEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[RangeRequest._SortOrder.ValueType], builtins.type):
-        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    class _SortOrderEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[RangeRequest._SortOrder.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
         NONE: RangeRequest._SortOrder.ValueType  # 0
         ASCEND: RangeRequest._SortOrder.ValueType  # 1
         DESCEND: RangeRequest._SortOrder.ValueType  # 2
@@ -160,11 +171,11 @@ class RangeRequest(google.protobuf.message.Message):
     DESCEND: RangeRequest.SortOrder.ValueType  # 2
 
     class _SortTarget:
-        ValueType = typing.NewType("ValueType", builtins.int)
-        V: typing_extensions.TypeAlias = ValueType
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
 
-    class _SortTargetEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[RangeRequest._SortTarget.ValueType], builtins.type):
-        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    class _SortTargetEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[RangeRequest._SortTarget.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
         KEY: RangeRequest._SortTarget.ValueType  # 0
         VERSION: RangeRequest._SortTarget.ValueType  # 1
         CREATE: RangeRequest._SortTarget.ValueType  # 2
@@ -178,263 +189,295 @@ class RangeRequest(google.protobuf.message.Message):
     MOD: RangeRequest.SortTarget.ValueType  # 3
     VALUE: RangeRequest.SortTarget.ValueType  # 4
 
-    KEY_FIELD_NUMBER: builtins.int
-    RANGE_END_FIELD_NUMBER: builtins.int
-    LIMIT_FIELD_NUMBER: builtins.int
-    REVISION_FIELD_NUMBER: builtins.int
-    SORT_ORDER_FIELD_NUMBER: builtins.int
-    SORT_TARGET_FIELD_NUMBER: builtins.int
-    SERIALIZABLE_FIELD_NUMBER: builtins.int
-    KEYS_ONLY_FIELD_NUMBER: builtins.int
-    COUNT_ONLY_FIELD_NUMBER: builtins.int
-    MIN_MOD_REVISION_FIELD_NUMBER: builtins.int
-    MAX_MOD_REVISION_FIELD_NUMBER: builtins.int
-    MIN_CREATE_REVISION_FIELD_NUMBER: builtins.int
-    MAX_CREATE_REVISION_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    range_end: builtins.bytes
-    limit: builtins.int
-    revision: builtins.int
-    sort_order: global___RangeRequest.SortOrder.ValueType
-    sort_target: global___RangeRequest.SortTarget.ValueType
-    serializable: builtins.bool
-    keys_only: builtins.bool
-    count_only: builtins.bool
-    min_mod_revision: builtins.int
-    max_mod_revision: builtins.int
-    min_create_revision: builtins.int
-    max_create_revision: builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    RANGE_END_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    SORT_ORDER_FIELD_NUMBER: _builtins.int
+    SORT_TARGET_FIELD_NUMBER: _builtins.int
+    SERIALIZABLE_FIELD_NUMBER: _builtins.int
+    KEYS_ONLY_FIELD_NUMBER: _builtins.int
+    COUNT_ONLY_FIELD_NUMBER: _builtins.int
+    MIN_MOD_REVISION_FIELD_NUMBER: _builtins.int
+    MAX_MOD_REVISION_FIELD_NUMBER: _builtins.int
+    MIN_CREATE_REVISION_FIELD_NUMBER: _builtins.int
+    MAX_CREATE_REVISION_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    range_end: _builtins.bytes
+    limit: _builtins.int
+    revision: _builtins.int
+    sort_order: Global___RangeRequest.SortOrder.ValueType
+    sort_target: Global___RangeRequest.SortTarget.ValueType
+    serializable: _builtins.bool
+    keys_only: _builtins.bool
+    count_only: _builtins.bool
+    min_mod_revision: _builtins.int
+    max_mod_revision: _builtins.int
+    min_create_revision: _builtins.int
+    max_create_revision: _builtins.int
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        range_end: builtins.bytes = ...,
-        limit: builtins.int = ...,
-        revision: builtins.int = ...,
-        sort_order: global___RangeRequest.SortOrder.ValueType = ...,
-        sort_target: global___RangeRequest.SortTarget.ValueType = ...,
-        serializable: builtins.bool = ...,
-        keys_only: builtins.bool = ...,
-        count_only: builtins.bool = ...,
-        min_mod_revision: builtins.int = ...,
-        max_mod_revision: builtins.int = ...,
-        min_create_revision: builtins.int = ...,
-        max_create_revision: builtins.int = ...,
+        key: _builtins.bytes = ...,
+        range_end: _builtins.bytes = ...,
+        limit: _builtins.int = ...,
+        revision: _builtins.int = ...,
+        sort_order: Global___RangeRequest.SortOrder.ValueType = ...,
+        sort_target: Global___RangeRequest.SortTarget.ValueType = ...,
+        serializable: _builtins.bool = ...,
+        keys_only: _builtins.bool = ...,
+        count_only: _builtins.bool = ...,
+        min_mod_revision: _builtins.int = ...,
+        max_mod_revision: _builtins.int = ...,
+        min_create_revision: _builtins.int = ...,
+        max_create_revision: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["count_only", b"count_only", "key", b"key", "keys_only", b"keys_only", "limit", b"limit", "max_create_revision", b"max_create_revision", "max_mod_revision", b"max_mod_revision", "min_create_revision", b"min_create_revision", "min_mod_revision", b"min_mod_revision", "range_end", b"range_end", "revision", b"revision", "serializable", b"serializable", "sort_order", b"sort_order", "sort_target", b"sort_target"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count_only", b"count_only", "key", b"key", "keys_only", b"keys_only", "limit", b"limit", "max_create_revision", b"max_create_revision", "max_mod_revision", b"max_mod_revision", "min_create_revision", b"min_create_revision", "min_mod_revision", b"min_mod_revision", "range_end", b"range_end", "revision", b"revision", "serializable", b"serializable", "sort_order", b"sort_order", "sort_target", b"sort_target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RangeRequest = RangeRequest
+Global___RangeRequest: _TypeAlias = RangeRequest  # noqa: Y015
 
-@typing.final
-class RangeResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RangeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    KVS_FIELD_NUMBER: builtins.int
-    MORE_FIELD_NUMBER: builtins.int
-    COUNT_FIELD_NUMBER: builtins.int
-    more: builtins.bool
-    count: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def kvs(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___KeyValue]: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    KVS_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    more: _builtins.bool
+    count: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def kvs(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyValue]: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        kvs: collections.abc.Iterable[global___KeyValue] | None = ...,
-        more: builtins.bool = ...,
-        count: builtins.int = ...,
+        header: Global___ResponseHeader | None = ...,
+        kvs: _abc.Iterable[Global___KeyValue] | None = ...,
+        more: _builtins.bool = ...,
+        count: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["count", b"count", "header", b"header", "kvs", b"kvs", "more", b"more"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "header", b"header", "kvs", b"kvs", "more", b"more"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RangeResponse = RangeResponse
+Global___RangeResponse: _TypeAlias = RangeResponse  # noqa: Y015
 
-@typing.final
-class RangeStreamResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RangeStreamResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RANGE_RESPONSE_FIELD_NUMBER: builtins.int
-    @property
-    def range_response(self) -> global___RangeResponse: ...
+    RANGE_RESPONSE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def range_response(self) -> Global___RangeResponse: ...
     def __init__(
         self,
         *,
-        range_response: global___RangeResponse | None = ...,
+        range_response: Global___RangeResponse | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["range_response", b"range_response"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["range_response", b"range_response"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["range_response", b"range_response"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["range_response", b"range_response"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RangeStreamResponse = RangeStreamResponse
+Global___RangeStreamResponse: _TypeAlias = RangeStreamResponse  # noqa: Y015
 
-@typing.final
-class PutRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PutRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    LEASE_FIELD_NUMBER: builtins.int
-    PREV_KV_FIELD_NUMBER: builtins.int
-    IGNORE_VALUE_FIELD_NUMBER: builtins.int
-    IGNORE_LEASE_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    value: builtins.bytes
-    lease: builtins.int
-    prev_kv: builtins.bool
-    ignore_value: builtins.bool
-    ignore_lease: builtins.bool
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
+    PREV_KV_FIELD_NUMBER: _builtins.int
+    IGNORE_VALUE_FIELD_NUMBER: _builtins.int
+    IGNORE_LEASE_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    value: _builtins.bytes
+    lease: _builtins.int
+    prev_kv: _builtins.bool
+    ignore_value: _builtins.bool
+    ignore_lease: _builtins.bool
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        value: builtins.bytes = ...,
-        lease: builtins.int = ...,
-        prev_kv: builtins.bool = ...,
-        ignore_value: builtins.bool = ...,
-        ignore_lease: builtins.bool = ...,
+        key: _builtins.bytes = ...,
+        value: _builtins.bytes = ...,
+        lease: _builtins.int = ...,
+        prev_kv: _builtins.bool = ...,
+        ignore_value: _builtins.bool = ...,
+        ignore_lease: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ignore_lease", b"ignore_lease", "ignore_value", b"ignore_value", "key", b"key", "lease", b"lease", "prev_kv", b"prev_kv", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ignore_lease", b"ignore_lease", "ignore_value", b"ignore_value", "key", b"key", "lease", b"lease", "prev_kv", b"prev_kv", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutRequest = PutRequest
+Global___PutRequest: _TypeAlias = PutRequest  # noqa: Y015
 
-@typing.final
-class PutResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PutResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    PREV_KV_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def prev_kv(self) -> global___KeyValue: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    PREV_KV_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def prev_kv(self) -> Global___KeyValue: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        prev_kv: global___KeyValue | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        prev_kv: Global___KeyValue | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header", "prev_kv", b"prev_kv"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "prev_kv", b"prev_kv"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "prev_kv", b"prev_kv"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "prev_kv", b"prev_kv"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutResponse = PutResponse
+Global___PutResponse: _TypeAlias = PutResponse  # noqa: Y015
 
-@typing.final
-class DeleteRangeRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteRangeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    RANGE_END_FIELD_NUMBER: builtins.int
-    PREV_KV_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    range_end: builtins.bytes
-    prev_kv: builtins.bool
+    KEY_FIELD_NUMBER: _builtins.int
+    RANGE_END_FIELD_NUMBER: _builtins.int
+    PREV_KV_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    range_end: _builtins.bytes
+    prev_kv: _builtins.bool
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        range_end: builtins.bytes = ...,
-        prev_kv: builtins.bool = ...,
+        key: _builtins.bytes = ...,
+        range_end: _builtins.bytes = ...,
+        prev_kv: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "prev_kv", b"prev_kv", "range_end", b"range_end"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "prev_kv", b"prev_kv", "range_end", b"range_end"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteRangeRequest = DeleteRangeRequest
+Global___DeleteRangeRequest: _TypeAlias = DeleteRangeRequest  # noqa: Y015
 
-@typing.final
-class DeleteRangeResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteRangeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    DELETED_FIELD_NUMBER: builtins.int
-    PREV_KVS_FIELD_NUMBER: builtins.int
-    deleted: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def prev_kvs(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___KeyValue]: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    PREV_KVS_FIELD_NUMBER: _builtins.int
+    deleted: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def prev_kvs(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyValue]: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        deleted: builtins.int = ...,
-        prev_kvs: collections.abc.Iterable[global___KeyValue] | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        deleted: _builtins.int = ...,
+        prev_kvs: _abc.Iterable[Global___KeyValue] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["deleted", b"deleted", "header", b"header", "prev_kvs", b"prev_kvs"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "header", b"header", "prev_kvs", b"prev_kvs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteRangeResponse = DeleteRangeResponse
+Global___DeleteRangeResponse: _TypeAlias = DeleteRangeResponse  # noqa: Y015
 
-@typing.final
-class RequestOp(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RequestOp(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REQUEST_RANGE_FIELD_NUMBER: builtins.int
-    REQUEST_PUT_FIELD_NUMBER: builtins.int
-    REQUEST_DELETE_RANGE_FIELD_NUMBER: builtins.int
-    REQUEST_TXN_FIELD_NUMBER: builtins.int
-    @property
-    def request_range(self) -> global___RangeRequest: ...
-    @property
-    def request_put(self) -> global___PutRequest: ...
-    @property
-    def request_delete_range(self) -> global___DeleteRangeRequest: ...
-    @property
-    def request_txn(self) -> global___TxnRequest: ...
+    REQUEST_RANGE_FIELD_NUMBER: _builtins.int
+    REQUEST_PUT_FIELD_NUMBER: _builtins.int
+    REQUEST_DELETE_RANGE_FIELD_NUMBER: _builtins.int
+    REQUEST_TXN_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def request_range(self) -> Global___RangeRequest: ...
+    @_builtins.property
+    def request_put(self) -> Global___PutRequest: ...
+    @_builtins.property
+    def request_delete_range(self) -> Global___DeleteRangeRequest: ...
+    @_builtins.property
+    def request_txn(self) -> Global___TxnRequest: ...
     def __init__(
         self,
         *,
-        request_range: global___RangeRequest | None = ...,
-        request_put: global___PutRequest | None = ...,
-        request_delete_range: global___DeleteRangeRequest | None = ...,
-        request_txn: global___TxnRequest | None = ...,
+        request_range: Global___RangeRequest | None = ...,
+        request_put: Global___PutRequest | None = ...,
+        request_delete_range: Global___DeleteRangeRequest | None = ...,
+        request_txn: Global___TxnRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["request", b"request", "request_delete_range", b"request_delete_range", "request_put", b"request_put", "request_range", b"request_range", "request_txn", b"request_txn"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["request", b"request", "request_delete_range", b"request_delete_range", "request_put", b"request_put", "request_range", b"request_range", "request_txn", b"request_txn"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["request", b"request"]) -> typing.Literal["request_range", "request_put", "request_delete_range", "request_txn"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "request_delete_range", b"request_delete_range", "request_put", b"request_put", "request_range", b"request_range", "request_txn", b"request_txn"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "request_delete_range", b"request_delete_range", "request_put", b"request_put", "request_range", b"request_range", "request_txn", b"request_txn"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["request_range", "request_put", "request_delete_range", "request_txn"]  # noqa: Y015
+    _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
-global___RequestOp = RequestOp
+Global___RequestOp: _TypeAlias = RequestOp  # noqa: Y015
 
-@typing.final
-class ResponseOp(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ResponseOp(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESPONSE_RANGE_FIELD_NUMBER: builtins.int
-    RESPONSE_PUT_FIELD_NUMBER: builtins.int
-    RESPONSE_DELETE_RANGE_FIELD_NUMBER: builtins.int
-    RESPONSE_TXN_FIELD_NUMBER: builtins.int
-    @property
-    def response_range(self) -> global___RangeResponse: ...
-    @property
-    def response_put(self) -> global___PutResponse: ...
-    @property
-    def response_delete_range(self) -> global___DeleteRangeResponse: ...
-    @property
-    def response_txn(self) -> global___TxnResponse: ...
+    RESPONSE_RANGE_FIELD_NUMBER: _builtins.int
+    RESPONSE_PUT_FIELD_NUMBER: _builtins.int
+    RESPONSE_DELETE_RANGE_FIELD_NUMBER: _builtins.int
+    RESPONSE_TXN_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def response_range(self) -> Global___RangeResponse: ...
+    @_builtins.property
+    def response_put(self) -> Global___PutResponse: ...
+    @_builtins.property
+    def response_delete_range(self) -> Global___DeleteRangeResponse: ...
+    @_builtins.property
+    def response_txn(self) -> Global___TxnResponse: ...
     def __init__(
         self,
         *,
-        response_range: global___RangeResponse | None = ...,
-        response_put: global___PutResponse | None = ...,
-        response_delete_range: global___DeleteRangeResponse | None = ...,
-        response_txn: global___TxnResponse | None = ...,
+        response_range: Global___RangeResponse | None = ...,
+        response_put: Global___PutResponse | None = ...,
+        response_delete_range: Global___DeleteRangeResponse | None = ...,
+        response_txn: Global___TxnResponse | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["response", b"response", "response_delete_range", b"response_delete_range", "response_put", b"response_put", "response_range", b"response_range", "response_txn", b"response_txn"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["response", b"response", "response_delete_range", b"response_delete_range", "response_put", b"response_put", "response_range", b"response_range", "response_txn", b"response_txn"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["response", b"response"]) -> typing.Literal["response_range", "response_put", "response_delete_range", "response_txn"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["response", b"response", "response_delete_range", b"response_delete_range", "response_put", b"response_put", "response_range", b"response_range", "response_txn", b"response_txn"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["response", b"response", "response_delete_range", b"response_delete_range", "response_put", b"response_put", "response_range", b"response_range", "response_txn", b"response_txn"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["response_range", "response_put", "response_delete_range", "response_txn"]  # noqa: Y015
+    _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 
-global___ResponseOp = ResponseOp
+Global___ResponseOp: _TypeAlias = ResponseOp  # noqa: Y015
 
-@typing.final
-class Compare(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Compare(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     class _CompareResult:
-        ValueType = typing.NewType("ValueType", builtins.int)
-        V: typing_extensions.TypeAlias = ValueType
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
 
-    class _CompareResultEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[Compare._CompareResult.ValueType], builtins.type):
-        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    class _CompareResultEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Compare._CompareResult.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
         EQUAL: Compare._CompareResult.ValueType  # 0
         GREATER: Compare._CompareResult.ValueType  # 1
         LESS: Compare._CompareResult.ValueType  # 2
@@ -447,11 +490,11 @@ class Compare(google.protobuf.message.Message):
     NOT_EQUAL: Compare.CompareResult.ValueType  # 3
 
     class _CompareTarget:
-        ValueType = typing.NewType("ValueType", builtins.int)
-        V: typing_extensions.TypeAlias = ValueType
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
 
-    class _CompareTargetEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[Compare._CompareTarget.ValueType], builtins.type):
-        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    class _CompareTargetEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Compare._CompareTarget.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
         VERSION: Compare._CompareTarget.ValueType  # 0
         CREATE: Compare._CompareTarget.ValueType  # 1
         MOD: Compare._CompareTarget.ValueType  # 2
@@ -465,164 +508,186 @@ class Compare(google.protobuf.message.Message):
     VALUE: Compare.CompareTarget.ValueType  # 3
     LEASE: Compare.CompareTarget.ValueType  # 4
 
-    RESULT_FIELD_NUMBER: builtins.int
-    TARGET_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    CREATE_REVISION_FIELD_NUMBER: builtins.int
-    MOD_REVISION_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    LEASE_FIELD_NUMBER: builtins.int
-    RANGE_END_FIELD_NUMBER: builtins.int
-    result: global___Compare.CompareResult.ValueType
-    target: global___Compare.CompareTarget.ValueType
-    key: builtins.bytes
-    version: builtins.int
-    create_revision: builtins.int
-    mod_revision: builtins.int
-    value: builtins.bytes
-    lease: builtins.int
-    range_end: builtins.bytes
+    RESULT_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    CREATE_REVISION_FIELD_NUMBER: _builtins.int
+    MOD_REVISION_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
+    RANGE_END_FIELD_NUMBER: _builtins.int
+    result: Global___Compare.CompareResult.ValueType
+    target: Global___Compare.CompareTarget.ValueType
+    key: _builtins.bytes
+    version: _builtins.int
+    create_revision: _builtins.int
+    mod_revision: _builtins.int
+    value: _builtins.bytes
+    lease: _builtins.int
+    range_end: _builtins.bytes
     def __init__(
         self,
         *,
-        result: global___Compare.CompareResult.ValueType = ...,
-        target: global___Compare.CompareTarget.ValueType = ...,
-        key: builtins.bytes = ...,
-        version: builtins.int = ...,
-        create_revision: builtins.int = ...,
-        mod_revision: builtins.int = ...,
-        value: builtins.bytes = ...,
-        lease: builtins.int = ...,
-        range_end: builtins.bytes = ...,
+        result: Global___Compare.CompareResult.ValueType = ...,
+        target: Global___Compare.CompareTarget.ValueType = ...,
+        key: _builtins.bytes = ...,
+        version: _builtins.int = ...,
+        create_revision: _builtins.int = ...,
+        mod_revision: _builtins.int = ...,
+        value: _builtins.bytes = ...,
+        lease: _builtins.int = ...,
+        range_end: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["create_revision", b"create_revision", "lease", b"lease", "mod_revision", b"mod_revision", "target_union", b"target_union", "value", b"value", "version", b"version"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["create_revision", b"create_revision", "key", b"key", "lease", b"lease", "mod_revision", b"mod_revision", "range_end", b"range_end", "result", b"result", "target", b"target", "target_union", b"target_union", "value", b"value", "version", b"version"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["target_union", b"target_union"]) -> typing.Literal["version", "create_revision", "mod_revision", "value", "lease"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "lease", b"lease", "mod_revision", b"mod_revision", "target_union", b"target_union", "value", b"value", "version", b"version"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "key", b"key", "lease", b"lease", "mod_revision", b"mod_revision", "range_end", b"range_end", "result", b"result", "target", b"target", "target_union", b"target_union", "value", b"value", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_target_union: _TypeAlias = _typing.Literal["version", "create_revision", "mod_revision", "value", "lease"]  # noqa: Y015
+    _WhichOneofArgType_target_union: _TypeAlias = _typing.Literal["target_union", b"target_union"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_target_union) -> _WhichOneofReturnType_target_union | None: ...
 
-global___Compare = Compare
+Global___Compare: _TypeAlias = Compare  # noqa: Y015
 
-@typing.final
-class TxnRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TxnRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COMPARE_FIELD_NUMBER: builtins.int
-    SUCCESS_FIELD_NUMBER: builtins.int
-    FAILURE_FIELD_NUMBER: builtins.int
-    @property
-    def compare(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Compare]: ...
-    @property
-    def success(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RequestOp]: ...
-    @property
-    def failure(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RequestOp]: ...
+    COMPARE_FIELD_NUMBER: _builtins.int
+    SUCCESS_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def compare(self) -> _containers.RepeatedCompositeFieldContainer[Global___Compare]: ...
+    @_builtins.property
+    def success(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequestOp]: ...
+    @_builtins.property
+    def failure(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequestOp]: ...
     def __init__(
         self,
         *,
-        compare: collections.abc.Iterable[global___Compare] | None = ...,
-        success: collections.abc.Iterable[global___RequestOp] | None = ...,
-        failure: collections.abc.Iterable[global___RequestOp] | None = ...,
+        compare: _abc.Iterable[Global___Compare] | None = ...,
+        success: _abc.Iterable[Global___RequestOp] | None = ...,
+        failure: _abc.Iterable[Global___RequestOp] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["compare", b"compare", "failure", b"failure", "success", b"success"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compare", b"compare", "failure", b"failure", "success", b"success"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TxnRequest = TxnRequest
+Global___TxnRequest: _TypeAlias = TxnRequest  # noqa: Y015
 
-@typing.final
-class TxnResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TxnResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    SUCCEEDED_FIELD_NUMBER: builtins.int
-    RESPONSES_FIELD_NUMBER: builtins.int
-    succeeded: builtins.bool
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def responses(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ResponseOp]: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    SUCCEEDED_FIELD_NUMBER: _builtins.int
+    RESPONSES_FIELD_NUMBER: _builtins.int
+    succeeded: _builtins.bool
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResponseOp]: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        succeeded: builtins.bool = ...,
-        responses: collections.abc.Iterable[global___ResponseOp] | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        succeeded: _builtins.bool = ...,
+        responses: _abc.Iterable[Global___ResponseOp] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "responses", b"responses", "succeeded", b"succeeded"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "responses", b"responses", "succeeded", b"succeeded"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TxnResponse = TxnResponse
+Global___TxnResponse: _TypeAlias = TxnResponse  # noqa: Y015
 
-@typing.final
-class CompactionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CompactionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REVISION_FIELD_NUMBER: builtins.int
-    PHYSICAL_FIELD_NUMBER: builtins.int
-    revision: builtins.int
-    physical: builtins.bool
+    REVISION_FIELD_NUMBER: _builtins.int
+    PHYSICAL_FIELD_NUMBER: _builtins.int
+    revision: _builtins.int
+    physical: _builtins.bool
     def __init__(
         self,
         *,
-        revision: builtins.int = ...,
-        physical: builtins.bool = ...,
+        revision: _builtins.int = ...,
+        physical: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["physical", b"physical", "revision", b"revision"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["physical", b"physical", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CompactionRequest = CompactionRequest
+Global___CompactionRequest: _TypeAlias = CompactionRequest  # noqa: Y015
 
-@typing.final
-class CompactionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CompactionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CompactionResponse = CompactionResponse
+Global___CompactionResponse: _TypeAlias = CompactionResponse  # noqa: Y015
 
-@typing.final
-class WatchRequest(google.protobuf.message.Message):
+@_typing.final
+class WatchRequest(_message.Message):
     """---- Watch service ----"""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CREATE_REQUEST_FIELD_NUMBER: builtins.int
-    CANCEL_REQUEST_FIELD_NUMBER: builtins.int
-    PROGRESS_REQUEST_FIELD_NUMBER: builtins.int
-    @property
-    def create_request(self) -> global___WatchCreateRequest: ...
-    @property
-    def cancel_request(self) -> global___WatchCancelRequest: ...
-    @property
-    def progress_request(self) -> global___WatchProgressRequest: ...
+    CREATE_REQUEST_FIELD_NUMBER: _builtins.int
+    CANCEL_REQUEST_FIELD_NUMBER: _builtins.int
+    PROGRESS_REQUEST_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def create_request(self) -> Global___WatchCreateRequest: ...
+    @_builtins.property
+    def cancel_request(self) -> Global___WatchCancelRequest: ...
+    @_builtins.property
+    def progress_request(self) -> Global___WatchProgressRequest: ...
     def __init__(
         self,
         *,
-        create_request: global___WatchCreateRequest | None = ...,
-        cancel_request: global___WatchCancelRequest | None = ...,
-        progress_request: global___WatchProgressRequest | None = ...,
+        create_request: Global___WatchCreateRequest | None = ...,
+        cancel_request: Global___WatchCancelRequest | None = ...,
+        progress_request: Global___WatchProgressRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["cancel_request", b"cancel_request", "create_request", b"create_request", "progress_request", b"progress_request", "request_union", b"request_union"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cancel_request", b"cancel_request", "create_request", b"create_request", "progress_request", b"progress_request", "request_union", b"request_union"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["request_union", b"request_union"]) -> typing.Literal["create_request", "cancel_request", "progress_request"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel_request", b"cancel_request", "create_request", b"create_request", "progress_request", b"progress_request", "request_union", b"request_union"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel_request", b"cancel_request", "create_request", b"create_request", "progress_request", b"progress_request", "request_union", b"request_union"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_request_union: _TypeAlias = _typing.Literal["create_request", "cancel_request", "progress_request"]  # noqa: Y015
+    _WhichOneofArgType_request_union: _TypeAlias = _typing.Literal["request_union", b"request_union"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_request_union) -> _WhichOneofReturnType_request_union | None: ...
 
-global___WatchRequest = WatchRequest
+Global___WatchRequest: _TypeAlias = WatchRequest  # noqa: Y015
 
-@typing.final
-class WatchCreateRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WatchCreateRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     class _FilterType:
-        ValueType = typing.NewType("ValueType", builtins.int)
-        V: typing_extensions.TypeAlias = ValueType
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
 
-    class _FilterTypeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[WatchCreateRequest._FilterType.ValueType], builtins.type):
-        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    class _FilterTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[WatchCreateRequest._FilterType.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
         NOPUT: WatchCreateRequest._FilterType.ValueType  # 0
         NODELETE: WatchCreateRequest._FilterType.ValueType  # 1
 
@@ -630,502 +695,590 @@ class WatchCreateRequest(google.protobuf.message.Message):
     NOPUT: WatchCreateRequest.FilterType.ValueType  # 0
     NODELETE: WatchCreateRequest.FilterType.ValueType  # 1
 
-    KEY_FIELD_NUMBER: builtins.int
-    RANGE_END_FIELD_NUMBER: builtins.int
-    START_REVISION_FIELD_NUMBER: builtins.int
-    PROGRESS_NOTIFY_FIELD_NUMBER: builtins.int
-    FILTERS_FIELD_NUMBER: builtins.int
-    PREV_KV_FIELD_NUMBER: builtins.int
-    WATCH_ID_FIELD_NUMBER: builtins.int
-    FRAGMENT_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    range_end: builtins.bytes
-    start_revision: builtins.int
-    progress_notify: builtins.bool
-    prev_kv: builtins.bool
-    watch_id: builtins.int
-    fragment: builtins.bool
-    @property
-    def filters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[global___WatchCreateRequest.FilterType.ValueType]: ...
+    KEY_FIELD_NUMBER: _builtins.int
+    RANGE_END_FIELD_NUMBER: _builtins.int
+    START_REVISION_FIELD_NUMBER: _builtins.int
+    PROGRESS_NOTIFY_FIELD_NUMBER: _builtins.int
+    FILTERS_FIELD_NUMBER: _builtins.int
+    PREV_KV_FIELD_NUMBER: _builtins.int
+    WATCH_ID_FIELD_NUMBER: _builtins.int
+    FRAGMENT_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    range_end: _builtins.bytes
+    start_revision: _builtins.int
+    progress_notify: _builtins.bool
+    prev_kv: _builtins.bool
+    watch_id: _builtins.int
+    fragment: _builtins.bool
+    @_builtins.property
+    def filters(self) -> _containers.RepeatedScalarFieldContainer[Global___WatchCreateRequest.FilterType.ValueType]: ...
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
-        range_end: builtins.bytes = ...,
-        start_revision: builtins.int = ...,
-        progress_notify: builtins.bool = ...,
-        filters: collections.abc.Iterable[global___WatchCreateRequest.FilterType.ValueType] | None = ...,
-        prev_kv: builtins.bool = ...,
-        watch_id: builtins.int = ...,
-        fragment: builtins.bool = ...,
+        key: _builtins.bytes = ...,
+        range_end: _builtins.bytes = ...,
+        start_revision: _builtins.int = ...,
+        progress_notify: _builtins.bool = ...,
+        filters: _abc.Iterable[Global___WatchCreateRequest.FilterType.ValueType] | None = ...,
+        prev_kv: _builtins.bool = ...,
+        watch_id: _builtins.int = ...,
+        fragment: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["filters", b"filters", "fragment", b"fragment", "key", b"key", "prev_kv", b"prev_kv", "progress_notify", b"progress_notify", "range_end", b"range_end", "start_revision", b"start_revision", "watch_id", b"watch_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filters", b"filters", "fragment", b"fragment", "key", b"key", "prev_kv", b"prev_kv", "progress_notify", b"progress_notify", "range_end", b"range_end", "start_revision", b"start_revision", "watch_id", b"watch_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WatchCreateRequest = WatchCreateRequest
+Global___WatchCreateRequest: _TypeAlias = WatchCreateRequest  # noqa: Y015
 
-@typing.final
-class WatchCancelRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WatchCancelRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WATCH_ID_FIELD_NUMBER: builtins.int
-    watch_id: builtins.int
+    WATCH_ID_FIELD_NUMBER: _builtins.int
+    watch_id: _builtins.int
     def __init__(
         self,
         *,
-        watch_id: builtins.int = ...,
+        watch_id: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["watch_id", b"watch_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["watch_id", b"watch_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WatchCancelRequest = WatchCancelRequest
+Global___WatchCancelRequest: _TypeAlias = WatchCancelRequest  # noqa: Y015
 
-@typing.final
-class WatchProgressRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WatchProgressRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WatchProgressRequest = WatchProgressRequest
+Global___WatchProgressRequest: _TypeAlias = WatchProgressRequest  # noqa: Y015
 
-@typing.final
-class WatchResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WatchResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    WATCH_ID_FIELD_NUMBER: builtins.int
-    CREATED_FIELD_NUMBER: builtins.int
-    CANCELED_FIELD_NUMBER: builtins.int
-    COMPACT_REVISION_FIELD_NUMBER: builtins.int
-    CANCEL_REASON_FIELD_NUMBER: builtins.int
-    FRAGMENT_FIELD_NUMBER: builtins.int
-    EVENTS_FIELD_NUMBER: builtins.int
-    watch_id: builtins.int
-    created: builtins.bool
-    canceled: builtins.bool
-    compact_revision: builtins.int
-    cancel_reason: builtins.str
-    fragment: builtins.bool
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Event]: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    WATCH_ID_FIELD_NUMBER: _builtins.int
+    CREATED_FIELD_NUMBER: _builtins.int
+    CANCELED_FIELD_NUMBER: _builtins.int
+    COMPACT_REVISION_FIELD_NUMBER: _builtins.int
+    CANCEL_REASON_FIELD_NUMBER: _builtins.int
+    FRAGMENT_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
+    watch_id: _builtins.int
+    created: _builtins.bool
+    canceled: _builtins.bool
+    compact_revision: _builtins.int
+    cancel_reason: _builtins.str
+    fragment: _builtins.bool
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___Event]: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        watch_id: builtins.int = ...,
-        created: builtins.bool = ...,
-        canceled: builtins.bool = ...,
-        compact_revision: builtins.int = ...,
-        cancel_reason: builtins.str = ...,
-        fragment: builtins.bool = ...,
-        events: collections.abc.Iterable[global___Event] | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        watch_id: _builtins.int = ...,
+        created: _builtins.bool = ...,
+        canceled: _builtins.bool = ...,
+        compact_revision: _builtins.int = ...,
+        cancel_reason: _builtins.str = ...,
+        fragment: _builtins.bool = ...,
+        events: _abc.Iterable[Global___Event] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cancel_reason", b"cancel_reason", "canceled", b"canceled", "compact_revision", b"compact_revision", "created", b"created", "events", b"events", "fragment", b"fragment", "header", b"header", "watch_id", b"watch_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel_reason", b"cancel_reason", "canceled", b"canceled", "compact_revision", b"compact_revision", "created", b"created", "events", b"events", "fragment", b"fragment", "header", b"header", "watch_id", b"watch_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WatchResponse = WatchResponse
+Global___WatchResponse: _TypeAlias = WatchResponse  # noqa: Y015
 
-@typing.final
-class LeaseGrantRequest(google.protobuf.message.Message):
+@_typing.final
+class LeaseGrantRequest(_message.Message):
     """---- Lease service ----"""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TTL_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    TTL: builtins.int
-    ID: builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    TTL: _builtins.int
+    ID: _builtins.int
     def __init__(
         self,
         *,
-        TTL: builtins.int = ...,
-        ID: builtins.int = ...,
+        TTL: _builtins.int = ...,
+        ID: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ID", b"ID", "TTL", b"TTL"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "TTL", b"TTL"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeaseGrantRequest = LeaseGrantRequest
+Global___LeaseGrantRequest: _TypeAlias = LeaseGrantRequest  # noqa: Y015
 
-@typing.final
-class LeaseGrantResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LeaseGrantResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    TTL_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    ID: builtins.int
-    TTL: builtins.int
-    error: builtins.str
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    ID: _builtins.int
+    TTL: _builtins.int
+    error: _builtins.str
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        ID: builtins.int = ...,
-        TTL: builtins.int = ...,
-        error: builtins.str = ...,
+        header: Global___ResponseHeader | None = ...,
+        ID: _builtins.int = ...,
+        TTL: _builtins.int = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ID", b"ID", "TTL", b"TTL", "error", b"error", "header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "TTL", b"TTL", "error", b"error", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeaseGrantResponse = LeaseGrantResponse
+Global___LeaseGrantResponse: _TypeAlias = LeaseGrantResponse  # noqa: Y015
 
-@typing.final
-class LeaseRevokeRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LeaseRevokeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    ID: builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    ID: _builtins.int
     def __init__(
         self,
         *,
-        ID: builtins.int = ...,
+        ID: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ID", b"ID"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeaseRevokeRequest = LeaseRevokeRequest
+Global___LeaseRevokeRequest: _TypeAlias = LeaseRevokeRequest  # noqa: Y015
 
-@typing.final
-class LeaseRevokeResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LeaseRevokeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeaseRevokeResponse = LeaseRevokeResponse
+Global___LeaseRevokeResponse: _TypeAlias = LeaseRevokeResponse  # noqa: Y015
 
-@typing.final
-class LeaseKeepAliveRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LeaseKeepAliveRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    ID: builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    ID: _builtins.int
     def __init__(
         self,
         *,
-        ID: builtins.int = ...,
+        ID: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ID", b"ID"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeaseKeepAliveRequest = LeaseKeepAliveRequest
+Global___LeaseKeepAliveRequest: _TypeAlias = LeaseKeepAliveRequest  # noqa: Y015
 
-@typing.final
-class LeaseKeepAliveResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LeaseKeepAliveResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    TTL_FIELD_NUMBER: builtins.int
-    ID: builtins.int
-    TTL: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
+    ID: _builtins.int
+    TTL: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        ID: builtins.int = ...,
-        TTL: builtins.int = ...,
+        header: Global___ResponseHeader | None = ...,
+        ID: _builtins.int = ...,
+        TTL: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ID", b"ID", "TTL", b"TTL", "header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "TTL", b"TTL", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeaseKeepAliveResponse = LeaseKeepAliveResponse
+Global___LeaseKeepAliveResponse: _TypeAlias = LeaseKeepAliveResponse  # noqa: Y015
 
-@typing.final
-class LeaseTimeToLiveRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LeaseTimeToLiveRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    KEYS_FIELD_NUMBER: builtins.int
-    ID: builtins.int
-    keys: builtins.bool
+    ID_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    ID: _builtins.int
+    keys: _builtins.bool
     def __init__(
         self,
         *,
-        ID: builtins.int = ...,
-        keys: builtins.bool = ...,
+        ID: _builtins.int = ...,
+        keys: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ID", b"ID", "keys", b"keys"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "keys", b"keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeaseTimeToLiveRequest = LeaseTimeToLiveRequest
+Global___LeaseTimeToLiveRequest: _TypeAlias = LeaseTimeToLiveRequest  # noqa: Y015
 
-@typing.final
-class LeaseTimeToLiveResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LeaseTimeToLiveResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    TTL_FIELD_NUMBER: builtins.int
-    GRANTEDTTL_FIELD_NUMBER: builtins.int
-    KEYS_FIELD_NUMBER: builtins.int
-    ID: builtins.int
-    TTL: builtins.int
-    grantedTTL: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
+    GRANTEDTTL_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    ID: _builtins.int
+    TTL: _builtins.int
+    grantedTTL: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        ID: builtins.int = ...,
-        TTL: builtins.int = ...,
-        grantedTTL: builtins.int = ...,
-        keys: collections.abc.Iterable[builtins.bytes] | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        ID: _builtins.int = ...,
+        TTL: _builtins.int = ...,
+        grantedTTL: _builtins.int = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ID", b"ID", "TTL", b"TTL", "grantedTTL", b"grantedTTL", "header", b"header", "keys", b"keys"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "TTL", b"TTL", "grantedTTL", b"grantedTTL", "header", b"header", "keys", b"keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeaseTimeToLiveResponse = LeaseTimeToLiveResponse
+Global___LeaseTimeToLiveResponse: _TypeAlias = LeaseTimeToLiveResponse  # noqa: Y015
 
-@typing.final
-class LeaseLeasesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LeaseLeasesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeaseLeasesRequest = LeaseLeasesRequest
+Global___LeaseLeasesRequest: _TypeAlias = LeaseLeasesRequest  # noqa: Y015
 
-@typing.final
-class LeaseStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LeaseStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    ID: builtins.int
-    def __init__(
-        self,
-        *,
-        ID: builtins.int = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ID", b"ID"]) -> None: ...
-
-global___LeaseStatus = LeaseStatus
-
-@typing.final
-class LeaseLeasesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    HEADER_FIELD_NUMBER: builtins.int
-    LEASES_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def leases(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LeaseStatus]: ...
+    ID_FIELD_NUMBER: _builtins.int
+    ID: _builtins.int
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        leases: collections.abc.Iterable[global___LeaseStatus] | None = ...,
+        ID: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "leases", b"leases"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeaseLeasesResponse = LeaseLeasesResponse
+Global___LeaseStatus: _TypeAlias = LeaseStatus  # noqa: Y015
 
-@typing.final
-class Member(google.protobuf.message.Message):
+@_typing.final
+class LeaseLeasesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    LEASES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeaseStatus]: ...
+    def __init__(
+        self,
+        *,
+        header: Global___ResponseHeader | None = ...,
+        leases: _abc.Iterable[Global___LeaseStatus] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "leases", b"leases"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeaseLeasesResponse: _TypeAlias = LeaseLeasesResponse  # noqa: Y015
+
+@_typing.final
+class Member(_message.Message):
     """---- Cluster service ----"""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    PEERURLS_FIELD_NUMBER: builtins.int
-    CLIENTURLS_FIELD_NUMBER: builtins.int
-    ISLEARNER_FIELD_NUMBER: builtins.int
-    ID: builtins.int
-    name: builtins.str
-    isLearner: builtins.bool
-    @property
-    def peerURLs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def clientURLs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PEERURLS_FIELD_NUMBER: _builtins.int
+    CLIENTURLS_FIELD_NUMBER: _builtins.int
+    ISLEARNER_FIELD_NUMBER: _builtins.int
+    ID: _builtins.int
+    name: _builtins.str
+    isLearner: _builtins.bool
+    @_builtins.property
+    def peerURLs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def clientURLs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        ID: builtins.int = ...,
-        name: builtins.str = ...,
-        peerURLs: collections.abc.Iterable[builtins.str] | None = ...,
-        clientURLs: collections.abc.Iterable[builtins.str] | None = ...,
-        isLearner: builtins.bool = ...,
+        ID: _builtins.int = ...,
+        name: _builtins.str = ...,
+        peerURLs: _abc.Iterable[_builtins.str] | None = ...,
+        clientURLs: _abc.Iterable[_builtins.str] | None = ...,
+        isLearner: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ID", b"ID", "clientURLs", b"clientURLs", "isLearner", b"isLearner", "name", b"name", "peerURLs", b"peerURLs"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "clientURLs", b"clientURLs", "isLearner", b"isLearner", "name", b"name", "peerURLs", b"peerURLs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Member = Member
+Global___Member: _TypeAlias = Member  # noqa: Y015
 
-@typing.final
-class MemberListRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MemberListRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LINEARIZABLE_FIELD_NUMBER: builtins.int
-    linearizable: builtins.bool
+    LINEARIZABLE_FIELD_NUMBER: _builtins.int
+    linearizable: _builtins.bool
     def __init__(
         self,
         *,
-        linearizable: builtins.bool = ...,
+        linearizable: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["linearizable", b"linearizable"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["linearizable", b"linearizable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MemberListRequest = MemberListRequest
+Global___MemberListRequest: _TypeAlias = MemberListRequest  # noqa: Y015
 
-@typing.final
-class MemberListResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MemberListResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Member]: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        members: collections.abc.Iterable[global___Member] | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        members: _abc.Iterable[Global___Member] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "members", b"members"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "members", b"members"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MemberListResponse = MemberListResponse
+Global___MemberListResponse: _TypeAlias = MemberListResponse  # noqa: Y015
 
-@typing.final
-class MemberRemoveRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MemberRemoveRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    ID: builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    ID: _builtins.int
     def __init__(
         self,
         *,
-        ID: builtins.int = ...,
+        ID: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ID", b"ID"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MemberRemoveRequest = MemberRemoveRequest
+Global___MemberRemoveRequest: _TypeAlias = MemberRemoveRequest  # noqa: Y015
 
-@typing.final
-class MemberRemoveResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MemberRemoveResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Member]: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        members: collections.abc.Iterable[global___Member] | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        members: _abc.Iterable[Global___Member] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "members", b"members"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "members", b"members"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MemberRemoveResponse = MemberRemoveResponse
+Global___MemberRemoveResponse: _TypeAlias = MemberRemoveResponse  # noqa: Y015
 
-@typing.final
-class MemberUpdateRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MemberUpdateRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    PEERURLS_FIELD_NUMBER: builtins.int
-    ID: builtins.int
-    @property
-    def peerURLs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    ID_FIELD_NUMBER: _builtins.int
+    PEERURLS_FIELD_NUMBER: _builtins.int
+    ID: _builtins.int
+    @_builtins.property
+    def peerURLs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        ID: builtins.int = ...,
-        peerURLs: collections.abc.Iterable[builtins.str] | None = ...,
+        ID: _builtins.int = ...,
+        peerURLs: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ID", b"ID", "peerURLs", b"peerURLs"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "peerURLs", b"peerURLs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MemberUpdateRequest = MemberUpdateRequest
+Global___MemberUpdateRequest: _TypeAlias = MemberUpdateRequest  # noqa: Y015
 
-@typing.final
-class MemberUpdateResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MemberUpdateResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Member]: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        members: collections.abc.Iterable[global___Member] | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        members: _abc.Iterable[Global___Member] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "members", b"members"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "members", b"members"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MemberUpdateResponse = MemberUpdateResponse
+Global___MemberUpdateResponse: _TypeAlias = MemberUpdateResponse  # noqa: Y015
 
-@typing.final
-class MemberPromoteRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MemberPromoteRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    ID: builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    ID: _builtins.int
     def __init__(
         self,
         *,
-        ID: builtins.int = ...,
+        ID: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ID", b"ID"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MemberPromoteRequest = MemberPromoteRequest
+Global___MemberPromoteRequest: _TypeAlias = MemberPromoteRequest  # noqa: Y015
 
-@typing.final
-class MemberPromoteResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MemberPromoteResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Member]: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        members: collections.abc.Iterable[global___Member] | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        members: _abc.Iterable[Global___Member] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "members", b"members"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "members", b"members"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MemberPromoteResponse = MemberPromoteResponse
+Global___MemberPromoteResponse: _TypeAlias = MemberPromoteResponse  # noqa: Y015
 
-@typing.final
-class AlarmRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AlarmRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     class _AlarmAction:
-        ValueType = typing.NewType("ValueType", builtins.int)
-        V: typing_extensions.TypeAlias = ValueType
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
 
-    class _AlarmActionEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[AlarmRequest._AlarmAction.ValueType], builtins.type):
-        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    class _AlarmActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[AlarmRequest._AlarmAction.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
         GET: AlarmRequest._AlarmAction.ValueType  # 0
         ACTIVATE: AlarmRequest._AlarmAction.ValueType  # 1
         DEACTIVATE: AlarmRequest._AlarmAction.ValueType  # 2
@@ -1135,919 +1288,1106 @@ class AlarmRequest(google.protobuf.message.Message):
     ACTIVATE: AlarmRequest.AlarmAction.ValueType  # 1
     DEACTIVATE: AlarmRequest.AlarmAction.ValueType  # 2
 
-    ACTION_FIELD_NUMBER: builtins.int
-    MEMBERID_FIELD_NUMBER: builtins.int
-    ALARM_FIELD_NUMBER: builtins.int
-    action: global___AlarmRequest.AlarmAction.ValueType
-    memberID: builtins.int
-    alarm: global___AlarmType.ValueType
+    ACTION_FIELD_NUMBER: _builtins.int
+    MEMBERID_FIELD_NUMBER: _builtins.int
+    ALARM_FIELD_NUMBER: _builtins.int
+    action: Global___AlarmRequest.AlarmAction.ValueType
+    memberID: _builtins.int
+    alarm: Global___AlarmType.ValueType
     def __init__(
         self,
         *,
-        action: global___AlarmRequest.AlarmAction.ValueType = ...,
-        memberID: builtins.int = ...,
-        alarm: global___AlarmType.ValueType = ...,
+        action: Global___AlarmRequest.AlarmAction.ValueType = ...,
+        memberID: _builtins.int = ...,
+        alarm: Global___AlarmType.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["action", b"action", "alarm", b"alarm", "memberID", b"memberID"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "alarm", b"alarm", "memberID", b"memberID"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AlarmRequest = AlarmRequest
+Global___AlarmRequest: _TypeAlias = AlarmRequest  # noqa: Y015
 
-@typing.final
-class AlarmMember(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AlarmMember(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MEMBERID_FIELD_NUMBER: builtins.int
-    ALARM_FIELD_NUMBER: builtins.int
-    memberID: builtins.int
-    alarm: global___AlarmType.ValueType
+    MEMBERID_FIELD_NUMBER: _builtins.int
+    ALARM_FIELD_NUMBER: _builtins.int
+    memberID: _builtins.int
+    alarm: Global___AlarmType.ValueType
     def __init__(
         self,
         *,
-        memberID: builtins.int = ...,
-        alarm: global___AlarmType.ValueType = ...,
+        memberID: _builtins.int = ...,
+        alarm: Global___AlarmType.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["alarm", b"alarm", "memberID", b"memberID"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alarm", b"alarm", "memberID", b"memberID"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AlarmMember = AlarmMember
+Global___AlarmMember: _TypeAlias = AlarmMember  # noqa: Y015
 
-@typing.final
-class AlarmResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AlarmResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    ALARMS_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def alarms(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AlarmMember]: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    ALARMS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def alarms(self) -> _containers.RepeatedCompositeFieldContainer[Global___AlarmMember]: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        alarms: collections.abc.Iterable[global___AlarmMember] | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        alarms: _abc.Iterable[Global___AlarmMember] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alarms", b"alarms", "header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alarms", b"alarms", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AlarmResponse = AlarmResponse
+Global___AlarmResponse: _TypeAlias = AlarmResponse  # noqa: Y015
 
-@typing.final
-class StatusRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class StatusRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___StatusRequest = StatusRequest
+Global___StatusRequest: _TypeAlias = StatusRequest  # noqa: Y015
 
-@typing.final
-class StatusResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class StatusResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    DBSIZE_FIELD_NUMBER: builtins.int
-    LEADER_FIELD_NUMBER: builtins.int
-    RAFTINDEX_FIELD_NUMBER: builtins.int
-    RAFTTERM_FIELD_NUMBER: builtins.int
-    RAFTAPPLIEDINDEX_FIELD_NUMBER: builtins.int
-    ERRORS_FIELD_NUMBER: builtins.int
-    DBSIZEINUSE_FIELD_NUMBER: builtins.int
-    ISLEARNER_FIELD_NUMBER: builtins.int
-    STORAGEVERSION_FIELD_NUMBER: builtins.int
-    DBSIZEQUOTA_FIELD_NUMBER: builtins.int
-    DOWNGRADEINFO_FIELD_NUMBER: builtins.int
-    version: builtins.str
-    dbSize: builtins.int
-    leader: builtins.int
-    raftIndex: builtins.int
-    raftTerm: builtins.int
-    raftAppliedIndex: builtins.int
-    dbSizeInUse: builtins.int
-    isLearner: builtins.bool
-    storageVersion: builtins.str
-    dbSizeQuota: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def errors(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def downgradeInfo(self) -> global___DowngradeInfo: ...
-    def __init__(
-        self,
-        *,
-        header: global___ResponseHeader | None = ...,
-        version: builtins.str = ...,
-        dbSize: builtins.int = ...,
-        leader: builtins.int = ...,
-        raftIndex: builtins.int = ...,
-        raftTerm: builtins.int = ...,
-        raftAppliedIndex: builtins.int = ...,
-        errors: collections.abc.Iterable[builtins.str] | None = ...,
-        dbSizeInUse: builtins.int = ...,
-        isLearner: builtins.bool = ...,
-        storageVersion: builtins.str = ...,
-        dbSizeQuota: builtins.int = ...,
-        downgradeInfo: global___DowngradeInfo | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["downgradeInfo", b"downgradeInfo", "header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["dbSize", b"dbSize", "dbSizeInUse", b"dbSizeInUse", "dbSizeQuota", b"dbSizeQuota", "downgradeInfo", b"downgradeInfo", "errors", b"errors", "header", b"header", "isLearner", b"isLearner", "leader", b"leader", "raftAppliedIndex", b"raftAppliedIndex", "raftIndex", b"raftIndex", "raftTerm", b"raftTerm", "storageVersion", b"storageVersion", "version", b"version"]) -> None: ...
-
-global___StatusResponse = StatusResponse
-
-@typing.final
-class DowngradeInfo(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    ENABLED_FIELD_NUMBER: builtins.int
-    TARGETVERSION_FIELD_NUMBER: builtins.int
-    enabled: builtins.bool
-    targetVersion: builtins.str
+    HEADER_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    DBSIZE_FIELD_NUMBER: _builtins.int
+    LEADER_FIELD_NUMBER: _builtins.int
+    RAFTINDEX_FIELD_NUMBER: _builtins.int
+    RAFTTERM_FIELD_NUMBER: _builtins.int
+    RAFTAPPLIEDINDEX_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    DBSIZEINUSE_FIELD_NUMBER: _builtins.int
+    ISLEARNER_FIELD_NUMBER: _builtins.int
+    STORAGEVERSION_FIELD_NUMBER: _builtins.int
+    DBSIZEQUOTA_FIELD_NUMBER: _builtins.int
+    DOWNGRADEINFO_FIELD_NUMBER: _builtins.int
+    version: _builtins.str
+    dbSize: _builtins.int
+    leader: _builtins.int
+    raftIndex: _builtins.int
+    raftTerm: _builtins.int
+    raftAppliedIndex: _builtins.int
+    dbSizeInUse: _builtins.int
+    isLearner: _builtins.bool
+    storageVersion: _builtins.str
+    dbSizeQuota: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def errors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def downgradeInfo(self) -> Global___DowngradeInfo: ...
     def __init__(
         self,
         *,
-        enabled: builtins.bool = ...,
-        targetVersion: builtins.str = ...,
+        header: Global___ResponseHeader | None = ...,
+        version: _builtins.str = ...,
+        dbSize: _builtins.int = ...,
+        leader: _builtins.int = ...,
+        raftIndex: _builtins.int = ...,
+        raftTerm: _builtins.int = ...,
+        raftAppliedIndex: _builtins.int = ...,
+        errors: _abc.Iterable[_builtins.str] | None = ...,
+        dbSizeInUse: _builtins.int = ...,
+        isLearner: _builtins.bool = ...,
+        storageVersion: _builtins.str = ...,
+        dbSizeQuota: _builtins.int = ...,
+        downgradeInfo: Global___DowngradeInfo | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["enabled", b"enabled", "targetVersion", b"targetVersion"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["downgradeInfo", b"downgradeInfo", "header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dbSize", b"dbSize", "dbSizeInUse", b"dbSizeInUse", "dbSizeQuota", b"dbSizeQuota", "downgradeInfo", b"downgradeInfo", "errors", b"errors", "header", b"header", "isLearner", b"isLearner", "leader", b"leader", "raftAppliedIndex", b"raftAppliedIndex", "raftIndex", b"raftIndex", "raftTerm", b"raftTerm", "storageVersion", b"storageVersion", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DowngradeInfo = DowngradeInfo
+Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
 
-@typing.final
-class DefragmentRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DowngradeInfo(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___DefragmentRequest = DefragmentRequest
-
-@typing.final
-class DefragmentResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    def __init__(
-        self,
-        *,
-        header: global___ResponseHeader | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
-
-global___DefragmentResponse = DefragmentResponse
-
-@typing.final
-class HashRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___HashRequest = HashRequest
-
-@typing.final
-class HashResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    HEADER_FIELD_NUMBER: builtins.int
-    HASH_FIELD_NUMBER: builtins.int
-    hash: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    ENABLED_FIELD_NUMBER: _builtins.int
+    TARGETVERSION_FIELD_NUMBER: _builtins.int
+    enabled: _builtins.bool
+    targetVersion: _builtins.str
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        hash: builtins.int = ...,
+        enabled: _builtins.bool = ...,
+        targetVersion: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["hash", b"hash", "header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "targetVersion", b"targetVersion"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HashResponse = HashResponse
+Global___DowngradeInfo: _TypeAlias = DowngradeInfo  # noqa: Y015
 
-@typing.final
-class HashKVRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DefragmentRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REVISION_FIELD_NUMBER: builtins.int
-    revision: builtins.int
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DefragmentRequest: _TypeAlias = DefragmentRequest  # noqa: Y015
+
+@_typing.final
+class DefragmentResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        revision: builtins.int = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["revision", b"revision"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HashKVRequest = HashKVRequest
+Global___DefragmentResponse: _TypeAlias = DefragmentResponse  # noqa: Y015
 
-@typing.final
-class HashKVResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class HashRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    HASH_FIELD_NUMBER: builtins.int
-    COMPACT_REVISION_FIELD_NUMBER: builtins.int
-    HASH_REVISION_FIELD_NUMBER: builtins.int
-    hash: builtins.int
-    compact_revision: builtins.int
-    hash_revision: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HashRequest: _TypeAlias = HashRequest  # noqa: Y015
+
+@_typing.final
+class HashResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    HASH_FIELD_NUMBER: _builtins.int
+    hash: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        hash: builtins.int = ...,
-        compact_revision: builtins.int = ...,
-        hash_revision: builtins.int = ...,
+        header: Global___ResponseHeader | None = ...,
+        hash: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["compact_revision", b"compact_revision", "hash", b"hash", "hash_revision", b"hash_revision", "header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash", b"hash", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HashKVResponse = HashKVResponse
+Global___HashResponse: _TypeAlias = HashResponse  # noqa: Y015
 
-@typing.final
-class SnapshotRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class HashKVRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___SnapshotRequest = SnapshotRequest
-
-@typing.final
-class SnapshotResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    HEADER_FIELD_NUMBER: builtins.int
-    REMAINING_BYTES_FIELD_NUMBER: builtins.int
-    BLOB_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    remaining_bytes: builtins.int
-    blob: builtins.bytes
-    version: builtins.str
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    REVISION_FIELD_NUMBER: _builtins.int
+    revision: _builtins.int
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        remaining_bytes: builtins.int = ...,
-        blob: builtins.bytes = ...,
-        version: builtins.str = ...,
+        revision: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["blob", b"blob", "header", b"header", "remaining_bytes", b"remaining_bytes", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SnapshotResponse = SnapshotResponse
+Global___HashKVRequest: _TypeAlias = HashKVRequest  # noqa: Y015
 
-@typing.final
-class MoveLeaderRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class HashKVResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TARGETID_FIELD_NUMBER: builtins.int
-    targetID: builtins.int
+    HEADER_FIELD_NUMBER: _builtins.int
+    HASH_FIELD_NUMBER: _builtins.int
+    COMPACT_REVISION_FIELD_NUMBER: _builtins.int
+    HASH_REVISION_FIELD_NUMBER: _builtins.int
+    hash: _builtins.int
+    compact_revision: _builtins.int
+    hash_revision: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        targetID: builtins.int = ...,
+        header: Global___ResponseHeader | None = ...,
+        hash: _builtins.int = ...,
+        compact_revision: _builtins.int = ...,
+        hash_revision: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["targetID", b"targetID"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact_revision", b"compact_revision", "hash", b"hash", "hash_revision", b"hash_revision", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MoveLeaderRequest = MoveLeaderRequest
+Global___HashKVResponse: _TypeAlias = HashKVResponse  # noqa: Y015
 
-@typing.final
-class MoveLeaderResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SnapshotRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SnapshotRequest: _TypeAlias = SnapshotRequest  # noqa: Y015
+
+@_typing.final
+class SnapshotResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    REMAINING_BYTES_FIELD_NUMBER: _builtins.int
+    BLOB_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    remaining_bytes: _builtins.int
+    blob: _builtins.bytes
+    version: _builtins.str
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        remaining_bytes: _builtins.int = ...,
+        blob: _builtins.bytes = ...,
+        version: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "header", b"header", "remaining_bytes", b"remaining_bytes", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MoveLeaderResponse = MoveLeaderResponse
+Global___SnapshotResponse: _TypeAlias = SnapshotResponse  # noqa: Y015
 
-@typing.final
-class AuthenticateRequest(google.protobuf.message.Message):
+@_typing.final
+class MoveLeaderRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGETID_FIELD_NUMBER: _builtins.int
+    targetID: _builtins.int
+    def __init__(
+        self,
+        *,
+        targetID: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["targetID", b"targetID"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MoveLeaderRequest: _TypeAlias = MoveLeaderRequest  # noqa: Y015
+
+@_typing.final
+class MoveLeaderResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: Global___ResponseHeader | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MoveLeaderResponse: _TypeAlias = MoveLeaderResponse  # noqa: Y015
+
+@_typing.final
+class AuthenticateRequest(_message.Message):
     """---- Auth service ----"""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    PASSWORD_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    password: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    password: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        password: builtins.str = ...,
+        name: _builtins.str = ...,
+        password: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "password", b"password"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "password", b"password"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthenticateRequest = AuthenticateRequest
+Global___AuthenticateRequest: _TypeAlias = AuthenticateRequest  # noqa: Y015
 
-@typing.final
-class AuthenticateResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthenticateResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    TOKEN_FIELD_NUMBER: builtins.int
-    token: builtins.str
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    token: _builtins.str
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        token: builtins.str = ...,
+        header: Global___ResponseHeader | None = ...,
+        token: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "token", b"token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthenticateResponse = AuthenticateResponse
+Global___AuthenticateResponse: _TypeAlias = AuthenticateResponse  # noqa: Y015
 
-@typing.final
-class AuthEnableRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthEnableRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthEnableRequest = AuthEnableRequest
+Global___AuthEnableRequest: _TypeAlias = AuthEnableRequest  # noqa: Y015
 
-@typing.final
-class AuthEnableResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthEnableResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    def __init__(
-        self,
-        *,
-        header: global___ResponseHeader | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
-
-global___AuthEnableResponse = AuthEnableResponse
-
-@typing.final
-class AuthDisableRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___AuthDisableRequest = AuthDisableRequest
-
-@typing.final
-class AuthDisableResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthDisableResponse = AuthDisableResponse
+Global___AuthEnableResponse: _TypeAlias = AuthEnableResponse  # noqa: Y015
 
-@typing.final
-class AuthStatusRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthDisableRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthStatusRequest = AuthStatusRequest
+Global___AuthDisableRequest: _TypeAlias = AuthDisableRequest  # noqa: Y015
 
-@typing.final
-class AuthStatusResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthDisableResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    ENABLED_FIELD_NUMBER: builtins.int
-    AUTHREVISION_FIELD_NUMBER: builtins.int
-    enabled: builtins.bool
-    authRevision: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    def __init__(
-        self,
-        *,
-        header: global___ResponseHeader | None = ...,
-        enabled: builtins.bool = ...,
-        authRevision: builtins.int = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["authRevision", b"authRevision", "enabled", b"enabled", "header", b"header"]) -> None: ...
-
-global___AuthStatusResponse = AuthStatusResponse
-
-@typing.final
-class UserAddOptions(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    NO_PASSWORD_FIELD_NUMBER: builtins.int
-    no_password: builtins.bool
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        no_password: builtins.bool = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["no_password", b"no_password"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___UserAddOptions = UserAddOptions
+Global___AuthDisableResponse: _TypeAlias = AuthDisableResponse  # noqa: Y015
 
-@typing.final
-class AuthUserAddRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthStatusRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    PASSWORD_FIELD_NUMBER: builtins.int
-    OPTIONS_FIELD_NUMBER: builtins.int
-    HASHEDPASSWORD_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    password: builtins.str
-    hashedPassword: builtins.str
-    @property
-    def options(self) -> global___UserAddOptions: ...
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AuthStatusRequest: _TypeAlias = AuthStatusRequest  # noqa: Y015
+
+@_typing.final
+class AuthStatusResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    ENABLED_FIELD_NUMBER: _builtins.int
+    AUTHREVISION_FIELD_NUMBER: _builtins.int
+    enabled: _builtins.bool
+    authRevision: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        password: builtins.str = ...,
-        options: global___UserAddOptions | None = ...,
-        hashedPassword: builtins.str = ...,
+        header: Global___ResponseHeader | None = ...,
+        enabled: _builtins.bool = ...,
+        authRevision: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["options", b"options"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["hashedPassword", b"hashedPassword", "name", b"name", "options", b"options", "password", b"password"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authRevision", b"authRevision", "enabled", b"enabled", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthUserAddRequest = AuthUserAddRequest
+Global___AuthStatusResponse: _TypeAlias = AuthStatusResponse  # noqa: Y015
 
-@typing.final
-class AuthUserAddResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class UserAddOptions(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    NO_PASSWORD_FIELD_NUMBER: _builtins.int
+    no_password: _builtins.bool
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        no_password: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["no_password", b"no_password"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthUserAddResponse = AuthUserAddResponse
+Global___UserAddOptions: _TypeAlias = UserAddOptions  # noqa: Y015
 
-@typing.final
-class AuthUserDeleteRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthUserAddRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    HASHEDPASSWORD_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    password: _builtins.str
+    hashedPassword: _builtins.str
+    @_builtins.property
+    def options(self) -> Global___UserAddOptions: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
+        password: _builtins.str = ...,
+        options: Global___UserAddOptions | None = ...,
+        hashedPassword: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hashedPassword", b"hashedPassword", "name", b"name", "options", b"options", "password", b"password"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthUserDeleteRequest = AuthUserDeleteRequest
+Global___AuthUserAddRequest: _TypeAlias = AuthUserAddRequest  # noqa: Y015
 
-@typing.final
-class AuthUserDeleteResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthUserAddResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthUserDeleteResponse = AuthUserDeleteResponse
+Global___AuthUserAddResponse: _TypeAlias = AuthUserAddResponse  # noqa: Y015
 
-@typing.final
-class AuthUserChangePasswordRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthUserDeleteRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    PASSWORD_FIELD_NUMBER: builtins.int
-    HASHEDPASSWORD_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    password: builtins.str
-    hashedPassword: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        password: builtins.str = ...,
-        hashedPassword: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["hashedPassword", b"hashedPassword", "name", b"name", "password", b"password"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthUserChangePasswordRequest = AuthUserChangePasswordRequest
+Global___AuthUserDeleteRequest: _TypeAlias = AuthUserDeleteRequest  # noqa: Y015
 
-@typing.final
-class AuthUserChangePasswordResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthUserDeleteResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthUserChangePasswordResponse = AuthUserChangePasswordResponse
+Global___AuthUserDeleteResponse: _TypeAlias = AuthUserDeleteResponse  # noqa: Y015
 
-@typing.final
-class AuthUserGrantRoleRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthUserChangePasswordRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    user: builtins.str
-    role: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    HASHEDPASSWORD_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    password: _builtins.str
+    hashedPassword: _builtins.str
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
-        role: builtins.str = ...,
+        name: _builtins.str = ...,
+        password: _builtins.str = ...,
+        hashedPassword: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["role", b"role", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hashedPassword", b"hashedPassword", "name", b"name", "password", b"password"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthUserGrantRoleRequest = AuthUserGrantRoleRequest
+Global___AuthUserChangePasswordRequest: _TypeAlias = AuthUserChangePasswordRequest  # noqa: Y015
 
-@typing.final
-class AuthUserGrantRoleResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthUserChangePasswordResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthUserGrantRoleResponse = AuthUserGrantRoleResponse
+Global___AuthUserChangePasswordResponse: _TypeAlias = AuthUserChangePasswordResponse  # noqa: Y015
 
-@typing.final
-class AuthUserRevokeRoleRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthUserGrantRoleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    role: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    role: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        role: builtins.str = ...,
+        user: _builtins.str = ...,
+        role: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "role", b"role"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["role", b"role", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthUserRevokeRoleRequest = AuthUserRevokeRoleRequest
+Global___AuthUserGrantRoleRequest: _TypeAlias = AuthUserGrantRoleRequest  # noqa: Y015
 
-@typing.final
-class AuthUserRevokeRoleResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthUserGrantRoleResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthUserRevokeRoleResponse = AuthUserRevokeRoleResponse
+Global___AuthUserGrantRoleResponse: _TypeAlias = AuthUserGrantRoleResponse  # noqa: Y015
 
-@typing.final
-class AuthUserListRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthUserRevokeRoleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___AuthUserListRequest = AuthUserListRequest
-
-@typing.final
-class AuthUserListResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    HEADER_FIELD_NUMBER: builtins.int
-    USERS_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def users(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    role: _builtins.str
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        users: collections.abc.Iterable[builtins.str] | None = ...,
+        name: _builtins.str = ...,
+        role: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "users", b"users"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "role", b"role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthUserListResponse = AuthUserListResponse
+Global___AuthUserRevokeRoleRequest: _TypeAlias = AuthUserRevokeRoleRequest  # noqa: Y015
 
-@typing.final
-class AuthUserGetRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthUserRevokeRoleResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthUserGetRequest = AuthUserGetRequest
+Global___AuthUserRevokeRoleResponse: _TypeAlias = AuthUserRevokeRoleResponse  # noqa: Y015
 
-@typing.final
-class AuthUserGetResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthUserListRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    ROLES_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def roles(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AuthUserListRequest: _TypeAlias = AuthUserListRequest  # noqa: Y015
+
+@_typing.final
+class AuthUserListResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        roles: collections.abc.Iterable[builtins.str] | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        users: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "roles", b"roles"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "users", b"users"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthUserGetResponse = AuthUserGetResponse
+Global___AuthUserListResponse: _TypeAlias = AuthUserListResponse  # noqa: Y015
 
-@typing.final
-class AuthRoleAddRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthUserGetRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthRoleAddRequest = AuthRoleAddRequest
+Global___AuthUserGetRequest: _TypeAlias = AuthUserGetRequest  # noqa: Y015
 
-@typing.final
-class AuthRoleAddResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthUserGetResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    ROLES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def roles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        roles: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "roles", b"roles"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthRoleAddResponse = AuthRoleAddResponse
+Global___AuthUserGetResponse: _TypeAlias = AuthUserGetResponse  # noqa: Y015
 
-@typing.final
-class AuthRoleDeleteRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthRoleAddRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROLE_FIELD_NUMBER: builtins.int
-    role: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     def __init__(
         self,
         *,
-        role: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["role", b"role"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthRoleDeleteRequest = AuthRoleDeleteRequest
+Global___AuthRoleAddRequest: _TypeAlias = AuthRoleAddRequest  # noqa: Y015
 
-@typing.final
-class AuthRoleDeleteResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthRoleAddResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthRoleDeleteResponse = AuthRoleDeleteResponse
+Global___AuthRoleAddResponse: _TypeAlias = AuthRoleAddResponse  # noqa: Y015
 
-@typing.final
-class AuthRoleGrantPermissionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthRoleDeleteRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    PERM_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    @property
-    def perm(self) -> global___Permission: ...
+    ROLE_FIELD_NUMBER: _builtins.int
+    role: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        perm: global___Permission | None = ...,
+        role: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["perm", b"perm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "perm", b"perm"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["role", b"role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthRoleGrantPermissionRequest = AuthRoleGrantPermissionRequest
+Global___AuthRoleDeleteRequest: _TypeAlias = AuthRoleDeleteRequest  # noqa: Y015
 
-@typing.final
-class AuthRoleGrantPermissionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthRoleDeleteResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthRoleGrantPermissionResponse = AuthRoleGrantPermissionResponse
+Global___AuthRoleDeleteResponse: _TypeAlias = AuthRoleDeleteResponse  # noqa: Y015
 
-@typing.final
-class AuthRoleRevokePermissionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthRoleGrantPermissionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROLE_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    RANGE_END_FIELD_NUMBER: builtins.int
-    role: builtins.str
-    key: builtins.bytes
-    range_end: builtins.bytes
+    NAME_FIELD_NUMBER: _builtins.int
+    PERM_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def perm(self) -> Global___Permission: ...
     def __init__(
         self,
         *,
-        role: builtins.str = ...,
-        key: builtins.bytes = ...,
-        range_end: builtins.bytes = ...,
+        name: _builtins.str = ...,
+        perm: Global___Permission | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "range_end", b"range_end", "role", b"role"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["perm", b"perm"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "perm", b"perm"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthRoleRevokePermissionRequest = AuthRoleRevokePermissionRequest
+Global___AuthRoleGrantPermissionRequest: _TypeAlias = AuthRoleGrantPermissionRequest  # noqa: Y015
 
-@typing.final
-class AuthRoleRevokePermissionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthRoleGrantPermissionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthRoleRevokePermissionResponse = AuthRoleRevokePermissionResponse
+Global___AuthRoleGrantPermissionResponse: _TypeAlias = AuthRoleGrantPermissionResponse  # noqa: Y015
 
-@typing.final
-class AuthRoleListRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthRoleRevokePermissionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___AuthRoleListRequest = AuthRoleListRequest
-
-@typing.final
-class AuthRoleListResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    HEADER_FIELD_NUMBER: builtins.int
-    ROLES_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def roles(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    ROLE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    RANGE_END_FIELD_NUMBER: _builtins.int
+    role: _builtins.str
+    key: _builtins.bytes
+    range_end: _builtins.bytes
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        roles: collections.abc.Iterable[builtins.str] | None = ...,
+        role: _builtins.str = ...,
+        key: _builtins.bytes = ...,
+        range_end: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "roles", b"roles"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "range_end", b"range_end", "role", b"role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthRoleListResponse = AuthRoleListResponse
+Global___AuthRoleRevokePermissionRequest: _TypeAlias = AuthRoleRevokePermissionRequest  # noqa: Y015
 
-@typing.final
-class AuthRoleGetRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthRoleRevokePermissionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROLE_FIELD_NUMBER: builtins.int
-    role: builtins.str
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        role: builtins.str = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["role", b"role"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthRoleGetRequest = AuthRoleGetRequest
+Global___AuthRoleRevokePermissionResponse: _TypeAlias = AuthRoleRevokePermissionResponse  # noqa: Y015
 
-@typing.final
-class AuthRoleGetResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthRoleListRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    PERM_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def perm(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Permission]: ...
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AuthRoleListRequest: _TypeAlias = AuthRoleListRequest  # noqa: Y015
+
+@_typing.final
+class AuthRoleListResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    ROLES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def roles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        perm: collections.abc.Iterable[global___Permission] | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        roles: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "perm", b"perm"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "roles", b"roles"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AuthRoleGetResponse = AuthRoleGetResponse
+Global___AuthRoleListResponse: _TypeAlias = AuthRoleListResponse  # noqa: Y015
 
-@typing.final
-class Permission(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AuthRoleGetRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROLE_FIELD_NUMBER: _builtins.int
+    role: _builtins.str
+    def __init__(
+        self,
+        *,
+        role: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["role", b"role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AuthRoleGetRequest: _TypeAlias = AuthRoleGetRequest  # noqa: Y015
+
+@_typing.final
+class AuthRoleGetResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    PERM_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def perm(self) -> _containers.RepeatedCompositeFieldContainer[Global___Permission]: ...
+    def __init__(
+        self,
+        *,
+        header: Global___ResponseHeader | None = ...,
+        perm: _abc.Iterable[Global___Permission] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "perm", b"perm"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AuthRoleGetResponse: _TypeAlias = AuthRoleGetResponse  # noqa: Y015
+
+@_typing.final
+class Permission(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     class _PermType:
-        ValueType = typing.NewType("ValueType", builtins.int)
-        V: typing_extensions.TypeAlias = ValueType
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
 
-    class _PermTypeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[Permission._PermType.ValueType], builtins.type):
-        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    class _PermTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Permission._PermType.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
         READ: Permission._PermType.ValueType  # 0
         WRITE: Permission._PermType.ValueType  # 1
         READWRITE: Permission._PermType.ValueType  # 2
@@ -2057,366 +2397,429 @@ class Permission(google.protobuf.message.Message):
     WRITE: Permission.PermType.ValueType  # 1
     READWRITE: Permission.PermType.ValueType  # 2
 
-    PERMTYPE_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    RANGE_END_FIELD_NUMBER: builtins.int
-    permType: global___Permission.PermType.ValueType
-    key: builtins.bytes
-    range_end: builtins.bytes
+    PERMTYPE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    RANGE_END_FIELD_NUMBER: _builtins.int
+    permType: Global___Permission.PermType.ValueType
+    key: _builtins.bytes
+    range_end: _builtins.bytes
     def __init__(
         self,
         *,
-        permType: global___Permission.PermType.ValueType = ...,
-        key: builtins.bytes = ...,
-        range_end: builtins.bytes = ...,
+        permType: Global___Permission.PermType.ValueType = ...,
+        key: _builtins.bytes = ...,
+        range_end: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "permType", b"permType", "range_end", b"range_end"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "permType", b"permType", "range_end", b"range_end"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Permission = Permission
+Global___Permission: _TypeAlias = Permission  # noqa: Y015
 
-@typing.final
-class LockRequest(google.protobuf.message.Message):
+@_typing.final
+class LockRequest(_message.Message):
     """---- Lock service ----"""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    LEASE_FIELD_NUMBER: builtins.int
-    name: builtins.bytes
-    lease: builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
+    lease: _builtins.int
     def __init__(
         self,
         *,
-        name: builtins.bytes = ...,
-        lease: builtins.int = ...,
+        name: _builtins.bytes = ...,
+        lease: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["lease", b"lease", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LockRequest = LockRequest
+Global___LockRequest: _TypeAlias = LockRequest  # noqa: Y015
 
-@typing.final
-class LockResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LockResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        key: builtins.bytes = ...,
+        header: Global___ResponseHeader | None = ...,
+        key: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "key", b"key"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LockResponse = LockResponse
+Global___LockResponse: _TypeAlias = LockResponse  # noqa: Y015
 
-@typing.final
-class UnlockRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class UnlockRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    key: builtins.bytes
+    KEY_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
     def __init__(
         self,
         *,
-        key: builtins.bytes = ...,
+        key: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___UnlockRequest = UnlockRequest
+Global___UnlockRequest: _TypeAlias = UnlockRequest  # noqa: Y015
 
-@typing.final
-class UnlockResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class UnlockResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___UnlockResponse = UnlockResponse
+Global___UnlockResponse: _TypeAlias = UnlockResponse  # noqa: Y015
 
-@typing.final
-class LeaderKey(google.protobuf.message.Message):
+@_typing.final
+class LeaderKey(_message.Message):
     """---- Election service ----"""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    REV_FIELD_NUMBER: builtins.int
-    LEASE_FIELD_NUMBER: builtins.int
-    name: builtins.bytes
-    key: builtins.bytes
-    rev: builtins.int
-    lease: builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    REV_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
+    key: _builtins.bytes
+    rev: _builtins.int
+    lease: _builtins.int
     def __init__(
         self,
         *,
-        name: builtins.bytes = ...,
-        key: builtins.bytes = ...,
-        rev: builtins.int = ...,
-        lease: builtins.int = ...,
+        name: _builtins.bytes = ...,
+        key: _builtins.bytes = ...,
+        rev: _builtins.int = ...,
+        lease: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "lease", b"lease", "name", b"name", "rev", b"rev"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "lease", b"lease", "name", b"name", "rev", b"rev"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeaderKey = LeaderKey
+Global___LeaderKey: _TypeAlias = LeaderKey  # noqa: Y015
 
-@typing.final
-class CampaignRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CampaignRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    LEASE_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    name: builtins.bytes
-    lease: builtins.int
-    value: builtins.bytes
+    NAME_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
+    lease: _builtins.int
+    value: _builtins.bytes
     def __init__(
         self,
         *,
-        name: builtins.bytes = ...,
-        lease: builtins.int = ...,
-        value: builtins.bytes = ...,
+        name: _builtins.bytes = ...,
+        lease: _builtins.int = ...,
+        value: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["lease", b"lease", "name", b"name", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "name", b"name", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CampaignRequest = CampaignRequest
+Global___CampaignRequest: _TypeAlias = CampaignRequest  # noqa: Y015
 
-@typing.final
-class CampaignResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CampaignResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    LEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def leader(self) -> global___LeaderKey: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    LEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def leader(self) -> Global___LeaderKey: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        leader: global___LeaderKey | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        leader: Global___LeaderKey | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header", "leader", b"leader"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "leader", b"leader"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "leader", b"leader"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "leader", b"leader"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CampaignResponse = CampaignResponse
+Global___CampaignResponse: _TypeAlias = CampaignResponse  # noqa: Y015
 
-@typing.final
-class LeaderRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LeaderRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.bytes
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
     def __init__(
         self,
         *,
-        name: builtins.bytes = ...,
+        name: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeaderRequest = LeaderRequest
+Global___LeaderRequest: _TypeAlias = LeaderRequest  # noqa: Y015
 
-@typing.final
-class LeaderResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LeaderResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    KV_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
-    @property
-    def kv(self) -> global___KeyValue: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    KV_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
+    @_builtins.property
+    def kv(self) -> Global___KeyValue: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
-        kv: global___KeyValue | None = ...,
+        header: Global___ResponseHeader | None = ...,
+        kv: Global___KeyValue | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header", "kv", b"kv"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "kv", b"kv"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "kv", b"kv"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "kv", b"kv"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeaderResponse = LeaderResponse
+Global___LeaderResponse: _TypeAlias = LeaderResponse  # noqa: Y015
 
-@typing.final
-class ProclaimRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ProclaimRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LEADER_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    value: builtins.bytes
-    @property
-    def leader(self) -> global___LeaderKey: ...
+    LEADER_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    value: _builtins.bytes
+    @_builtins.property
+    def leader(self) -> Global___LeaderKey: ...
     def __init__(
         self,
         *,
-        leader: global___LeaderKey | None = ...,
-        value: builtins.bytes = ...,
+        leader: Global___LeaderKey | None = ...,
+        value: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["leader", b"leader"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["leader", b"leader", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["leader", b"leader"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leader", b"leader", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ProclaimRequest = ProclaimRequest
+Global___ProclaimRequest: _TypeAlias = ProclaimRequest  # noqa: Y015
 
-@typing.final
-class ProclaimResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ProclaimResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ProclaimResponse = ProclaimResponse
+Global___ProclaimResponse: _TypeAlias = ProclaimResponse  # noqa: Y015
 
-@typing.final
-class ResignRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ResignRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LEADER_FIELD_NUMBER: builtins.int
-    @property
-    def leader(self) -> global___LeaderKey: ...
+    LEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def leader(self) -> Global___LeaderKey: ...
     def __init__(
         self,
         *,
-        leader: global___LeaderKey | None = ...,
+        leader: Global___LeaderKey | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["leader", b"leader"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["leader", b"leader"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["leader", b"leader"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leader", b"leader"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ResignRequest = ResignRequest
+Global___ResignRequest: _TypeAlias = ResignRequest  # noqa: Y015
 
-@typing.final
-class ResignResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ResignResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___ResponseHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___ResponseHeader: ...
     def __init__(
         self,
         *,
-        header: global___ResponseHeader | None = ...,
+        header: Global___ResponseHeader | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ResignResponse = ResignResponse
+Global___ResignResponse: _TypeAlias = ResignResponse  # noqa: Y015
 
-@typing.final
-class StoredLease(google.protobuf.message.Message):
+@_typing.final
+class StoredLease(_message.Message):
     """---- Records in etcd's snapshot file ----"""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    TTL_FIELD_NUMBER: builtins.int
-    REMAININGTTL_FIELD_NUMBER: builtins.int
-    ID: builtins.int
-    TTL: builtins.int
-    RemainingTTL: builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
+    REMAININGTTL_FIELD_NUMBER: _builtins.int
+    ID: _builtins.int
+    TTL: _builtins.int
+    RemainingTTL: _builtins.int
     def __init__(
         self,
         *,
-        ID: builtins.int = ...,
-        TTL: builtins.int = ...,
-        RemainingTTL: builtins.int = ...,
+        ID: _builtins.int = ...,
+        TTL: _builtins.int = ...,
+        RemainingTTL: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ID", b"ID", "RemainingTTL", b"RemainingTTL", "TTL", b"TTL"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "RemainingTTL", b"RemainingTTL", "TTL", b"TTL"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___StoredLease = StoredLease
+Global___StoredLease: _TypeAlias = StoredLease  # noqa: Y015
 
-@typing.final
-class StoredUser(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class StoredUser(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    PASSWORD_FIELD_NUMBER: builtins.int
-    ROLES_FIELD_NUMBER: builtins.int
-    OPTIONS_FIELD_NUMBER: builtins.int
-    name: builtins.bytes
-    password: builtins.bytes
-    @property
-    def roles(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def options(self) -> global___UserAddOptions: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    ROLES_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
+    password: _builtins.bytes
+    @_builtins.property
+    def roles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def options(self) -> Global___UserAddOptions: ...
     def __init__(
         self,
         *,
-        name: builtins.bytes = ...,
-        password: builtins.bytes = ...,
-        roles: collections.abc.Iterable[builtins.str] | None = ...,
-        options: global___UserAddOptions | None = ...,
+        name: _builtins.bytes = ...,
+        password: _builtins.bytes = ...,
+        roles: _abc.Iterable[_builtins.str] | None = ...,
+        options: Global___UserAddOptions | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["options", b"options"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "options", b"options", "password", b"password", "roles", b"roles"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "options", b"options", "password", b"password", "roles", b"roles"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___StoredUser = StoredUser
+Global___StoredUser: _TypeAlias = StoredUser  # noqa: Y015
 
-@typing.final
-class StoredRole(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class StoredRole(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    KEYPERMISSION_FIELD_NUMBER: builtins.int
-    name: builtins.bytes
-    @property
-    def keyPermission(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Permission]: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    KEYPERMISSION_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
+    @_builtins.property
+    def keyPermission(self) -> _containers.RepeatedCompositeFieldContainer[Global___Permission]: ...
     def __init__(
         self,
         *,
-        name: builtins.bytes = ...,
-        keyPermission: collections.abc.Iterable[global___Permission] | None = ...,
+        name: _builtins.bytes = ...,
+        keyPermission: _abc.Iterable[Global___Permission] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["keyPermission", b"keyPermission", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyPermission", b"keyPermission", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___StoredRole = StoredRole
+Global___StoredRole: _TypeAlias = StoredRole  # noqa: Y015
 
-@typing.final
-class HealthCheckRequest(google.protobuf.message.Message):
+@_typing.final
+class HealthCheckRequest(_message.Message):
     """---- gRPC's health service ----"""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SERVICE_FIELD_NUMBER: builtins.int
-    service: builtins.str
+    SERVICE_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
     def __init__(
         self,
         *,
-        service: builtins.str = ...,
+        service: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["service", b"service"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HealthCheckRequest = HealthCheckRequest
+Global___HealthCheckRequest: _TypeAlias = HealthCheckRequest  # noqa: Y015
 
-@typing.final
-class HealthCheckResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class HealthCheckResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     class _ServingStatus:
-        ValueType = typing.NewType("ValueType", builtins.int)
-        V: typing_extensions.TypeAlias = ValueType
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
 
-    class _ServingStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[HealthCheckResponse._ServingStatus.ValueType], builtins.type):
-        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    class _ServingStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[HealthCheckResponse._ServingStatus.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
         UNKNOWN: HealthCheckResponse._ServingStatus.ValueType  # 0
         SERVING: HealthCheckResponse._ServingStatus.ValueType  # 1
         NOT_SERVING: HealthCheckResponse._ServingStatus.ValueType  # 2
@@ -2428,26 +2831,34 @@ class HealthCheckResponse(google.protobuf.message.Message):
     NOT_SERVING: HealthCheckResponse.ServingStatus.ValueType  # 2
     SERVICE_UNKNOWN: HealthCheckResponse.ServingStatus.ValueType  # 3
 
-    STATUS_FIELD_NUMBER: builtins.int
-    status: global___HealthCheckResponse.ServingStatus.ValueType
+    STATUS_FIELD_NUMBER: _builtins.int
+    status: Global___HealthCheckResponse.ServingStatus.ValueType
     def __init__(
         self,
         *,
-        status: global___HealthCheckResponse.ServingStatus.ValueType = ...,
+        status: Global___HealthCheckResponse.ServingStatus.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["status", b"status"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HealthCheckResponse = HealthCheckResponse
+Global___HealthCheckResponse: _TypeAlias = HealthCheckResponse  # noqa: Y015
 
-@typing.final
-class Empty(google.protobuf.message.Message):
+@_typing.final
+class Empty(_message.Message):
     """Placeholder for the messages of unsupported methods, which are never decoded."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Empty = Empty
-# SHA-256 of etcd.proto: 43780ed8d5b11b54b14115974778c67f292cf4f41186ec7137bdf7b9f60a873b
+Global___Empty: _TypeAlias = Empty  # noqa: Y015

@@ -6,7 +6,6 @@ In a `join`, `disk` is the new node's disk id, and `level` is the highest featur
 node supports.
 """
 
-import sys
 from typing import Any
 
 import msgpack
@@ -305,15 +304,10 @@ def test_response_with_a_msgpack_timestamp_is_treated_as_malformed() -> None:
     assert harness.error() == ("timeout", "unknown")
 
 
-@pytest.mark.parametrize(
-    # Python 3.11 decodes 1,022 levels, but exceeds its recursion limit when it encodes them again.
-    "depth",
-    [2_000, 1_022] if sys.version_info < (3, 12) else [2_000],
-)
-def test_too_deeply_nested_response_is_treated_as_malformed(depth: int) -> None:
+def test_too_deeply_nested_response_is_treated_as_malformed() -> None:
     harness = GatewayHarness()
     # This is msgpack for {"k": [[...[1]...]]}.
-    nested_payload = b"\x81\xa1k" + b"\x91" * depth + b"\x01"
+    nested_payload = b"\x81\xa1k" + b"\x91" * 2_000 + b"\x01"
     harness.handle(
         AdminResponse(send_admin_op(harness, MEMBER_REMOVE).batch, Code.OK, nested_payload, "yes")
     )

@@ -1,7 +1,6 @@
 """`hold()` and `lead()` as decorators either protect a function's body, or refuse the function."""
 
 import inspect
-import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from typing import Any
@@ -16,7 +15,6 @@ from dkv.testing import MemoryCluster
 pytestmark = pytest.mark.anyio
 
 Probe = Callable[[], bool]
-PROTECTS_GENERATORS = sys.version_info >= (3, 15)
 
 
 def plain(probe: Probe) -> bool:
@@ -109,7 +107,7 @@ def test_blocking_guard_refuses_async_functions(blocking_guards: list[Any], func
 
 
 def test_blocking_guard_refuses_a_function_that_is_marked_as_async(kv: Client) -> None:
-    # Like Django's async views, this is a plain function with the mark of its Python version.
+    # Like Django's async views, this is a plain function that is marked as a coroutine function.
     with pytest.raises(TypeError, match="AsyncClient"):
         kv.lock("job").hold()(create_autospec(coroutine))
 
@@ -143,8 +141,4 @@ async def test_generator_is_protected_or_refused(
         with pytest.raises(TypeError, match="generator function"):
             guard(as_object(function))
         for form in (function, partial(function)):
-            if PROTECTS_GENERATORS:
-                assert [await finish(guard(form)(is_held)), is_held()] == [True, False]
-            else:
-                with pytest.raises(TypeError, match="generator function"):
-                    guard(form)
+            assert [await finish(guard(form)(is_held)), is_held()] == [True, False]

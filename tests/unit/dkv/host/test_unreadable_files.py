@@ -1,4 +1,4 @@
-"""A file that cannot be examined is not taken for a missing one, in any version of Python."""
+"""A file that cannot be examined is not taken for a missing one."""
 
 from collections.abc import Callable
 from pathlib import Path

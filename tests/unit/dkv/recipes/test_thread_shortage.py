@@ -31,9 +31,9 @@ def kv(cluster: MemoryCluster) -> Client:
 
 
 @contextmanager
-def refused_threads(message: str = SHORTAGE) -> Iterator[Mock]:
+def refused_threads(message: str = SHORTAGE, kind: type[Exception] = RuntimeError) -> Iterator[Mock]:
     def refuse() -> None:
-        raise RuntimeError(message)
+        raise kind(message)
 
     with patch.object(threading.Thread, "start", side_effect=refuse) as start:
         yield start
@@ -92,7 +92,7 @@ def test_cache_can_be_closed(kv: Client) -> None:
 
 def test_shutdown_of_the_interpreter_is_no_shortage(kv: Client) -> None:
     cache = Cache(kv, "app/").start()
-    with refused_threads(SHUTDOWN):
+    with refused_threads(SHUTDOWN, PythonFinalizationError):
         kv.put("app/a", "1")
         wait_until(lambda: cache.error, "the cache stops")
     assert str(cache.error) == SHUTDOWN

@@ -1,10 +1,7 @@
 """The tasks of a worker: their context variables, and the event loop's task factory."""
 
 import asyncio
-import sys
 from contextvars import ContextVar
-
-import pytest
 
 from dkv.recipes import AsyncJob, AsyncWorkQueue
 from dkv.testing import MemoryCluster
@@ -32,7 +29,6 @@ def test_each_job_starts_with_the_variables_of_its_worker() -> None:
         assert asyncio.run(run_jobs(cluster)) == ["worker"] * 3
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks are new in Python 3.12")
 def test_jobs_are_acknowledged_if_tasks_start_eagerly() -> None:
     async def run_jobs(cluster: MemoryCluster) -> list[str]:
         asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)

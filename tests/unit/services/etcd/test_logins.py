@@ -83,8 +83,8 @@ def test_too_many_concurrent_logins_are_rejected() -> None:
     async def log_in() -> None:
         checker = PasswordChecker()
         password_hash = cheap_hash("0")
-        # Keep the threads busy. Since Python 3.14, a login whose check finishes immediately does
-        # not yield to the other logins, and would free a queue slot for the last login.
+        # Keep the threads busy. A login whose check finishes immediately does not yield to the
+        # other logins, and would free a queue slot for the last login.
         release_threads = threading.Event()
         for _ in range(_THREADS):
             checker._threads.submit(release_threads.wait)
