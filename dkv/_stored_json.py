@@ -11,5 +11,5 @@ def decode_or_none(value: bytes | None, kind: type[_StructT]) -> _StructT | None
     """Return the decoded value, or None if it is not of this kind."""
     try:
         return msgspec.json.decode(value or b"", type=kind)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         return None  # The message may quote the value, which may be another program's secret.

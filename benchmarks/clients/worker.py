@@ -78,7 +78,7 @@ def _serve(pipe: Connection, create: Callable[[Path], Store], directory: Path) -
         while True:
             function = pipe.recv()
             pipe.send(function(store))
-    except (Exception, asyncio.CancelledError):
+    except Exception, asyncio.CancelledError:
         # Not every exception can be pickled, so only its text is sent.
         with suppress(ConnectionError):
             pipe.send(RunFailedError(traceback.format_exc()))

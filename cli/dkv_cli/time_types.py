@@ -55,7 +55,7 @@ class Time(click.ParamType[int]):
             self.fail(f"{text!r} has no time zone; {hint}", param, ctx)
         try:
             local, other = (moment.replace(fold=fold).astimezone() for fold in (0, 1))
-        except (OverflowError, OSError, ValueError):
+        except OverflowError, OSError, ValueError:
             self.fail(f"{text!r} is out of range; check the year", param, ctx)
         if local != other:
             self.fail(f"{text!r} is ambiguous, as the clocks changed then; {hint}", param, ctx)

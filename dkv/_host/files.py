@@ -70,7 +70,7 @@ def is_link(path: str) -> bool:
 def _file_type(path: str | Path, *, follow_symlinks: bool = True) -> int | None:
     try:
         return stat.S_IFMT(os.stat(path, follow_symlinks=follow_symlinks).st_mode)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
 
 
@@ -82,7 +82,7 @@ def list_matching(directory: Path, *patterns: str) -> list[Path]:
     """
     try:
         return sorted(path for path in directory.iterdir() if any(map(path.match, patterns)))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

@@ -57,6 +57,6 @@ def _read_pending_signals(pid: int) -> set[int] | None:
     try:
         with open(f"/proc/{pid}/status", "rb") as file:
             bits = int(file.read().partition(b"ShdPnd:")[2].split()[0], 16)
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return None
     return {signum for signum in range(1, signal.NSIG) if bits >> (signum - 1) & 1}

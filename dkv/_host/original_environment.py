@@ -12,6 +12,6 @@ def read_original_environment() -> dict[bytes, bytes]:
     try:
         with open("/proc/self/environ", "rb") as file:
             entries = [entry.partition(b"=") for entry in file.read().split(b"\0") if entry]
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return {os.fsencode(name): os.fsencode(value) for name, value in os.environ.items()}
     return {name: value for name, _, value in entries}

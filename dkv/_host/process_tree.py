@@ -86,7 +86,7 @@ class ProcessTree:
 def _list_processes() -> list[_Process]:
     try:
         return list(_read_proc()) or list(_run_ps())
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return list(_run_ps())
 
 

@@ -27,7 +27,7 @@ def request_open_files(count: int = _GUARANTEED_OPEN_FILES) -> int:
         if count > soft:
             try:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (count, hard))
-            except (ValueError, OSError):  # A system-wide limit is lower.
+            except ValueError, OSError:  # A system-wide limit is lower.
                 return soft
     return count
 

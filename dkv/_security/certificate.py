@@ -171,7 +171,7 @@ def is_signed(blob: bytes, prefix: bytes, key: bytes) -> bool:
     """Return whether `blob` starts with `key`'s signature of `prefix` and the rest of `blob`."""
     try:
         VerifyKey(key).verify(prefix + blob[SIGNATURE_BYTES:], blob[:SIGNATURE_BYTES])
-    except (BadSignatureError, ValueError):
+    except BadSignatureError, ValueError:
         return False
     return True
 

@@ -180,7 +180,7 @@ class AsyncLease:
             self._barrier = 0
             try:
                 await self._grant()
-            except (asyncio.CancelledError, Uncertain):
+            except asyncio.CancelledError, Uncertain:
                 self._start_revoke()
                 # A later grant must not reuse the id that is being revoked.
                 self.id = generate_lease_id(self._driver.rng)
@@ -268,7 +268,7 @@ class AsyncLease:
         sent_at = self._driver.clock()
         try:
             outcome = await self._kv.txn(when, then, otherwise, timeout=self._grant_timeout)
-        except (asyncio.CancelledError, Uncertain):
+        except asyncio.CancelledError, Uncertain:
             # A cleanup that overtook the grant would find nothing, and leave its keys for a TTL.
             self._barrier = self._driver.barrier
             raise

@@ -45,5 +45,5 @@ def parse_call(value: bytes) -> TaskCall | None:
     """Decode a job's value, or return None if it is something else."""
     try:
         return msgspec.convert(json.loads(value.decode()), TaskCall)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None

@@ -168,7 +168,7 @@ async def _send(kv: AsyncClient, claim: Claim, put: Do) -> None:
     claim.mark_ending()
     try:
         outcome = await kv.txn(then=[Do.txn([claim.held], [put, *claim.build_removal()])])
-    except (Uncertain, asyncio.CancelledError):
+    except Uncertain, asyncio.CancelledError:
         claim.mark_in_doubt()
         raise
     if outcome.results[0]:

@@ -232,7 +232,7 @@ class _LiveMapping(Mapping[str, T]):
         """
         try:
             return self[key]
-        except (KeyError, Unavailable):
+        except KeyError, Unavailable:
             return default
 
     def keys(self) -> KeysView[str]:

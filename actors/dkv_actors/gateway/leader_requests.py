@@ -111,7 +111,7 @@ class LeaderRequests:
         try:
             result = unpack(msg.result)
             response = pack_response(0, (result,))
-        except (ValueError, TypeError, RecursionError):
+        except ValueError, TypeError, RecursionError:
             # The result is not msgpack, contains an unsupported type, or is nested too deeply.
             result = None
             response = b""

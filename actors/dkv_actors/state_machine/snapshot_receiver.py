@@ -138,7 +138,7 @@ class SnapshotReceiver:
         try:
             self._sender_purged_id = self.store.meta().purged_id
             yield from self._runner.charge_steps(load_keys(self.store, self.keys, _ALL_COMPACTED))
-        except (VersionChainError, FatalError):
+        except VersionChainError, FatalError:
             self._discard_corrupt()
         except self.store.errors as error:
             if self.store.to_fatal_error(error).exit_code is not ExitCode.STORAGE_FAULT:

@@ -97,7 +97,7 @@ def _describe_mismatch(value: bytes, actual_hex: Any) -> str:
     """Describe where a returned value first differs from the original."""
     try:
         actual = bytes.fromhex(actual_hex)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return f"the driver returned a value that is not valid hex: {str(actual_hex)[:80]}"
     pairs = zip(value, actual, strict=False)
     offset = next((n for n, (a, b) in enumerate(pairs) if a != b), min(len(value), len(actual)))

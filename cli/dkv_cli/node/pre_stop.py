@@ -70,7 +70,7 @@ def _get(connection: HTTPConnection, path: str, headers: dict[str, str]) -> byte
             connection.request("GET", path, headers=headers)
             response = connection.getresponse()
             return response.read() if response.status == HTTPStatus.OK else None
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return None
 
 

@@ -134,7 +134,7 @@ class BackgroundRunner:
                 thread.call_soon(_Job(thread, work).begin)
             else:
                 self.run(work)
-        except (Rejected, Misconfigured):  # Without a thread, nothing can have been acquired.
+        except Rejected, Misconfigured:  # Without a thread, nothing can have been acquired.
             pass
         except BaseException:
             # The interruption may have come before the job was submitted.

@@ -170,7 +170,7 @@ def parse_context(name: str, text: bytes) -> Context | None:
         fields = json.loads(_decode(context_path(name), text))
         endpoints = tuple(fields["endpoints"])
         options = {field: fields.get(field, default) for field, default in defaults.items()}
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+    except ValueError, TypeError, KeyError, AttributeError, RecursionError:
         return None
     if any(type(value) is not type(defaults[field]) for field, value in options.items()):
         return None

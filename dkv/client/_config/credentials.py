@@ -173,7 +173,7 @@ class CredentialFiles:
             if self._passphrase and error.code is Code.CERTIFICATE_REFUSED and not is_unreadable:
                 self._refused_versions = versions
             return None
-        except (DkvError, OSError):
+        except DkvError, OSError:
             return None
 
     def _stat_files(self) -> list[FileVersion]:

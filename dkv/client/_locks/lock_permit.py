@@ -202,7 +202,7 @@ class LockPermit(AsyncPermit):
             return False
         try:
             response = await self._kv.execute(poll)
-        except (Unavailable, Compacted):
+        except Unavailable, Compacted:
             return False
         holder = WatchResult.from_wire(response.result).lock_holder
         # A key that was written since its creation may have left the queue and returned.

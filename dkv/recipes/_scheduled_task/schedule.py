@@ -158,7 +158,7 @@ def _load_zone(name: str) -> tzinfo:
 
     try:
         return ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise _invalid(
             f"time zone {name!r} not found; use a name such as 'Europe/Berlin', and run "
             "`pip install tzdata` if this host has no time zone database"

@@ -427,7 +427,7 @@ class AsyncScheduledTask(AsyncDrainingRecipe, AsyncFunctionRecipe):
                     break
                 except CURABLE_ERRORS as error:
                     await pause.after(error)
-        except (RequestError, asyncio.CancelledError):
+        except RequestError, asyncio.CancelledError:
             logger.warning("could not %s, so %s may count as interrupted", action, attempt)
             raise
         pause.record_success()

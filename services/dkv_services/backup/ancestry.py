@@ -84,7 +84,7 @@ def find_relation(repository: Repository, first: Timeline, second: Timeline) -> 
         return _compare(repository.streaming(), first_chain, second_chain) or by_names
     except IdentityError:
         return by_names  # It may be another cluster's key, or one that was rotated since a restore.
-    except (ObjectError, StorageError):  # A bucket may have archived or lost a base.
+    except ObjectError, StorageError:  # A bucket may have archived or lost a base.
         return Kinship.UNKNOWN
 
 

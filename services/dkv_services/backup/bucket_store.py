@@ -185,7 +185,7 @@ class BucketStore:
                 with self._storage_errors("delete from"):
                     self._client.delete(batch)
                 return
-            except (StorageUnreachableError, StorageDeniedError):
+            except StorageUnreachableError, StorageDeniedError:
                 raise
             except StorageError:
                 pass  # A server that does not know the request may answer with almost any error.

@@ -98,7 +98,7 @@ def parse_recipient(text: str) -> str:
     pyrage = _pyrage()
     try:
         return str(pyrage.x25519.Recipient.from_str(text))
-    except (pyrage.RecipientError, UnicodeError):
+    except pyrage.RecipientError, UnicodeError:
         _refuse_unsupported_key(text)
         if isfile(text):
             raise Misconfigured("the recipient is a file; pass it with --recipients-file") from None

@@ -189,7 +189,7 @@ def _advise_on_identity(
         try:
             with repository.open(item):
                 pass
-        except (IdentityError, ObjectError, StorageError):
+        except IdentityError, ObjectError, StorageError:
             unreadable = unreadable.union(timeline.encrypted_to(tag).objects)
     readable = timeline.without(unreadable)
     if not readable.ranges:

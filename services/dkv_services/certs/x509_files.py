@@ -372,7 +372,7 @@ def _is_key_mismatched(path: Path, certificate: x509.Certificate) -> bool:
         return False  # The key may be stored elsewhere.
     try:
         key = serialization.load_pem_private_key(read_file(path), None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         return True
     return key.public_key() != certificate.public_key()
 

@@ -458,5 +458,5 @@ async def _read_body(request: web.BaseRequest, max_bytes: int) -> bytes:
     except web.HTTPRequestEntityTooLarge:
         message = f"request body exceeds the limit of {max_bytes:,} bytes"
         raise HttpError(message, HTTPStatus.REQUEST_ENTITY_TOO_LARGE) from None
-    except (ConnectionError, HttpProcessingError, web.RequestPayloadError):
+    except ConnectionError, HttpProcessingError, web.RequestPayloadError:
         raise HttpError("request body is incomplete or malformed") from None

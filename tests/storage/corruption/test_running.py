@@ -101,7 +101,7 @@ def test_reads_from_corrupt_files_are_correct_or_fail(
             try:
                 node.read_all()
                 outcomes["correct"] += 1
-            except (FatalError, SqliteStateStore.errors):
+            except FatalError, SqliteStateStore.errors:
                 # The state machine also treats SQLite errors as fatal.
                 outcomes["refused"] += 1
             except Exception as error:

@@ -65,7 +65,7 @@ def _has_exited(pid: int) -> bool:
     try:
         # The process is not our child, so it may remain a zombie, which has no command line.
         return not Path(f"/proc/{pid}/cmdline").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 

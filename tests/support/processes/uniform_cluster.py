@@ -34,7 +34,7 @@ def wait_unready(cluster: Cluster, name: str, reason: str) -> None:
     def reports_reason() -> bool:
         try:
             return reason in probe(cluster, name, "/readyz").body
-        except (OSError, HTTPException):  # The node is not listening yet, or restarts.
+        except OSError, HTTPException:  # The node is not listening yet, or restarts.
             return False
 
     wait_until(reports_reason, f"{name} reports {reason!r}")

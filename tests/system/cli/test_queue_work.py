@@ -85,7 +85,7 @@ def read_stat(pid: int) -> list[str]:
     """Return a process's state, its parent's id, and so on, or ["Z"] if it is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ["Z"]
 
 

@@ -113,7 +113,7 @@ def read_credentials() -> tuple["Credentials", str]:
         raise ConfigError(
             error if has_fault("quotes_unreadable_paths") else error.strerror
         ) from None
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         raise ConfigError("the credentials are missing or corrupt") from None
 
 
@@ -177,7 +177,7 @@ class Credentials:
         error = {"code": "certificate_refused", "message": "invalid server certificate"}
         try:
             (server,) = map(self._parse, decode_pem_blocks("DKV CERTIFICATE", text))
-        except (ConfigError, ValueError):
+        except ConfigError, ValueError:
             return error
         if not server.is_server or (server.key != key and not has_fault("ignores_presented_key")):
             return error

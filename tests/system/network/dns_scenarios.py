@@ -266,7 +266,7 @@ def main() -> None:
     dns.start()
     try:
         globals()[scenario](directory, dns)
-    except (AssertionError, DkvError):
+    except AssertionError, DkvError:
         for file in sorted((directory / "cluster").glob("*.out")):
             print(f"== {file.name}\n{file.read_text()}", file=sys.stderr)
         raise

@@ -14,7 +14,7 @@ _QUOTED_PATH = re.compile(r"`((?:dkv|dkv_actors|dkv_services|dkv_cli)(?:\.\w+)+)
 def exists(dotted_path: str) -> bool:
     try:
         pkgutil.resolve_name(dotted_path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return True
 

@@ -124,7 +124,7 @@ def describe_version_mismatch(frame: bytes) -> str:
     """Return a log message if a frame has another version of the protocol, or else ""."""
     try:
         version, sender, _messages = decode(frame, type=tuple[int, _Sender, Raw])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ""
     if version == PEER_PROTOCOL_VERSION or not is_valid_name(sender.name):
         return ""

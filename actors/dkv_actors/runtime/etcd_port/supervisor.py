@@ -252,7 +252,7 @@ class OutputForwarder:
         """Store a line of statistics, and return the text that remains to be logged."""
         try:
             stats = msgspec.json.decode(line[1], type=MethodStats)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             return line[0]
         self.call_stats[stats.grpc_path] = stats
         return b""
@@ -260,7 +260,7 @@ class OutputForwarder:
     def _handle_line(self, line: bytes) -> None:
         try:
             self.certificates = msgspec.json.decode(line, type=UsageReport)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             self._report(_parse_line(line[:MAX_LINE_BYTES].decode(errors="replace")))
 
     def flush(self, now_s: float) -> None:

@@ -121,7 +121,7 @@ def apply(
                 )
         with _tolerate_closed_output():
             _print_outcome(global_options.output_format, plan, applied, undo_command, values)
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         raise CommandError(f"interrupted; {state}", Exit.INTERRUPTED) from None
     except OSError as error:
         if not applied:

@@ -164,7 +164,7 @@ class ParentChannel:
             # If a signal handler has interrupted an earlier call, its reply comes first.
             while not (isinstance(reply, JobReply) and reply.serial == self._serial):
                 reply = self.receive()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             # The parent is dead, and the guard is about to kill this process. Until then, the
             # handler would treat the error as its job's failure.
             exit_at_once(1)

@@ -360,7 +360,7 @@ class Claim:
             outcome = await self.lease.transact([self.held], writes)
         except Rejected:
             return
-        except (RequestError, asyncio.CancelledError):
+        except RequestError, asyncio.CancelledError:
             # The release must go by the lease, which therefore must not take the job again.
             self._is_revision_known = False
             self._claim_lease.close()

@@ -170,7 +170,7 @@ class AsyncJob(BaseJob):
                     if await self._ack_with_retries(self._ack_operations):
                         claim.mark_acknowledged()
                         return
-        except (Uncertain, asyncio.CancelledError):
+        except Uncertain, asyncio.CancelledError:
             await self.release()
             raise
         reason = self._describe_loss()
@@ -323,7 +323,7 @@ class AsyncJob(BaseJob):
     async def _send_ack(self, operations: Sequence[Do]) -> bool:
         try:
             return await self._claim.send_ack(operations)
-        except (Uncertain, asyncio.CancelledError):
+        except Uncertain, asyncio.CancelledError:
             self._claim.mark_in_doubt()
             raise
         except Unavailable:

@@ -117,7 +117,7 @@ class Taker:
         try:
             with explain_level(f"claim a job from {self.description}"), leases.use() as lease:
                 return await self._send(lease, min(count, self._max_count), when, then, last)
-        except (Uncertain, asyncio.CancelledError):
+        except Uncertain, asyncio.CancelledError:
             await lease.wait_for_sweep()
             raise
         except Rejected as error:

@@ -79,5 +79,5 @@ def _may_have_keys(path: Path) -> bool:
         with open_input(path) as file:
             lines = filter(None, read_lines(file, str(path), _MAX_BOUNDARY_BYTES))
             return not all(is_boundary(json.loads(line)) for line in lines)
-    except (FileError, ValueError, RecursionError):
+    except FileError, ValueError, RecursionError:
         return True

@@ -345,7 +345,7 @@ class Importer:
         ]
         try:
             outcome = await client.txn(when, [Do.put(key, value) for key, value in batch])
-        except (Uncertain, asyncio.CancelledError):
+        except Uncertain, asyncio.CancelledError:
             self.uncertain_keys += [item.key for item in batch]
             raise
         if outcome.succeeded:

@@ -114,7 +114,7 @@ def _parse_document(text: str, first_line: int) -> list[tuple[str, str, Any]]:
         except json.JSONDecodeError as error:
             position = f"line {first_line + error.lineno - 1}, column {error.colno}"
             raise SourceError(f"invalid or truncated JSON at {position}: {error.msg}") from None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise SourceError("the JSON is nested too deeply, or has a huge number") from None
         values.append((f"object {len(values) + 1}", "", value))
     return values

@@ -259,7 +259,7 @@ class QueueImporter:
             try:
                 appends = map(self._build_append, batch.jobs)
                 outcome = await self._kv.txn([is_alone], [*appends, progress])
-            except (Uncertain, asyncio.CancelledError):
+            except Uncertain, asyncio.CancelledError:
                 self._options.counts.uncertain += [job.keys.job for job in batch.jobs]
                 raise
             if not outcome:

@@ -190,7 +190,7 @@ class MembershipReconciler:
                     self._now_s,
                     self._sleep,
                 )
-            except (Denied, Invalid):
+            except Denied, Invalid:
                 with after_change(self._progress):
                     raise
             except RequestError as error:
@@ -212,7 +212,7 @@ class MembershipReconciler:
         while (plan := self.plan()).changes:
             try:
                 wait_reason = plan.problem or self._apply(plan.changes[0], plan.member_list)
-            except (Denied, Invalid):
+            except Denied, Invalid:
                 with after_change(self._progress):
                     raise
             except RequestError as error:

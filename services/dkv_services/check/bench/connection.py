@@ -297,7 +297,7 @@ class LoadConnection:
                     self._handle_control_reply(reply)
                 else:
                     self._handle_reply(pending, reply)
-        except (ValueError, TypeError, LookupError, AttributeError):
+        except ValueError, TypeError, LookupError, AttributeError:
             replies = []
         if not replies:
             self._counts.errors["not_understood"] += 1

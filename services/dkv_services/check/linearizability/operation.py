@@ -102,7 +102,7 @@ def read_line(line: str) -> RecordedOp:
     """
     try:
         fields = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError("invalid JSON") from None
     if type(fields) is not dict:
         raise ValueError("expected a JSON object")

@@ -250,7 +250,7 @@ class WatchFeed:
                 wait_ms=_LONG_POLL_MS,
                 lazy=True,  # Only the ranges that `_announcer` names are urgent.
             )
-        except (Compacted, RevisionTooLargeError):
+        except Compacted, RevisionTooLargeError:
             # The feed cannot read the next revision, so it skips to the current one. All watches
             # become unsynced and read the skipped revisions themselves. Each reads only its own key
             # range, so it may succeed where the feed has failed.

@@ -152,7 +152,7 @@ class SnapshotReader:
                 raise ValueError("unsupported format")
             header = parse_header(unpack(packed))
             check_saved_access(header.access)
-        except (ValueError, TypeError, LookupError, AttributeError, Misconfigured):
+        except ValueError, TypeError, LookupError, AttributeError, Misconfigured:
             raise CorruptDatabaseError(
                 "dkv's header is malformed, or from another version"
             ) from None

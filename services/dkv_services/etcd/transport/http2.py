@@ -229,7 +229,7 @@ class Http2Server(asyncio.Protocol):
         try:
             if not stream.is_cancelled:
                 await self._serve(stream)
-        except (ConnectionError, asyncio.CancelledError):
+        except ConnectionError, asyncio.CancelledError:
             # Nobody awaits this task. If it ended as cancelled, it would keep the exception, and
             # thus the call's frames, in a reference cycle until the next garbage collection.
             pass

@@ -212,7 +212,7 @@ class _RequestBody:
             await response.write_eof()
             while await self.read_chunk():
                 pass
-        except (EtcdError, ConnectionError):
+        except EtcdError, ConnectionError:
             response.force_close()
 
     def invite(self) -> None:
@@ -224,7 +224,7 @@ class _RequestBody:
     async def read_chunk(self) -> bytes:
         try:
             chunk = await self._request.content.readany()
-        except (HttpProcessingError, web.RequestPayloadError):
+        except HttpProcessingError, web.RequestPayloadError:
             raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: malformed request body") from None
         # With chunked encoding, one byte of the body can take six bytes on the wire.
         weight = 1 if self._request.content_length else 6

@@ -29,7 +29,7 @@ def decode_request(message_type: type[MessageT], data: bytes) -> MessageT:
     """
     try:
         request = message_type.FromString(data)
-    except (DecodeError, UnicodeDecodeError):
+    except DecodeError, UnicodeDecodeError:
         text = f"dkv: invalid {message_type.DESCRIPTOR.name}: malformed or nested too deeply"
         raise invalid_argument(text) from None
     # Every element takes at least one byte, so short requests need no counting.

@@ -31,7 +31,9 @@ def kv(cluster: MemoryCluster) -> Client:
 
 
 @contextmanager
-def refused_threads(message: str = SHORTAGE, kind: type[Exception] = RuntimeError) -> Iterator[Mock]:
+def refused_threads(
+    message: str = SHORTAGE, kind: type[Exception] = RuntimeError
+) -> Iterator[Mock]:
     def refuse() -> None:
         raise kind(message)
 

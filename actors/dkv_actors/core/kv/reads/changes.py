@@ -93,7 +93,7 @@ def read_changes(state: State, op: ops.Changes) -> Steps[bytes]:
 def _read_token(state: State, op: ops.Changes) -> _Position:
     try:
         position = _decode_position(op.token)
-    except (DecodeError, RecursionError):
+    except DecodeError, RecursionError:
         raise InvalidRequestError(Code.BAD_REQUEST, "invalid page token") from None
     state.check_nonce(position.nonce)
     # An earlier version may have been erased, and still be stored.

@@ -103,7 +103,7 @@ class SnapshotReader(_Reader):
         file = io.BytesIO()
         try:
             await run_blocking(lambda: SnapshotDownload(self.connect()).save(file))
-        except (Compacted, BackupError):
+        except Compacted, BackupError:
             # The checksum can mismatch after a failover to a node that has purged other versions.
             return False
         backup = BackupReader(io.BytesIO(file.getvalue()), self.name)
