@@ -51,7 +51,7 @@ class RunAttempt(Struct, frozen=True, omit_defaults=True):
             return f"the run that {self.requested_by!r} triggered at {self.due.isoformat()}"
         return f"attempt {self.attempt} of the run due at {self.due.isoformat()}"
 
-    def has_same_claim(self, other: "RunAttempt") -> bool:
+    def has_same_claim(self, other: RunAttempt) -> bool:
         """Check whether two records describe one attempt.
 
         Args:
@@ -126,19 +126,19 @@ class Record(Struct, frozen=True, omit_defaults=True):
         """Return the latest attempt of the same kind: scheduled or triggered."""
         return self.last_run if attempt.requested_by is None else self.triggered_run
 
-    def with_claim(self, claim: RunAttempt) -> "Record":
+    def with_claim(self, claim: RunAttempt) -> Record:
         """Return the record with a new attempt, which must not hide that the last one failed."""
         record = replace(self._with_attempt(claim), previous_failure=self.latest_failure)
         return replace(record, triggered_last=claim.requested_by is not None)
 
-    def with_outcome(self, attempt: RunAttempt) -> "Record":
+    def with_outcome(self, attempt: RunAttempt) -> Record:
         """Return the record with the outcome of the attempt's counterpart."""
         record = self._with_attempt(attempt)
         if attempt.outcome == "succeeded":
             return replace(record, previous_failure=None)
         return record
 
-    def _with_attempt(self, attempt: RunAttempt) -> "Record":
+    def _with_attempt(self, attempt: RunAttempt) -> Record:
         if attempt.requested_by is None:
             return replace(self, last_run=attempt)
         return replace(self, triggered_run=attempt)

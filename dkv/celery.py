@@ -184,7 +184,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._resources = stack.pop_all()
         return tasks
 
-    def _create_tasks(self, kv: AsyncClient, sender: "_SendPool") -> dict[str, AsyncScheduledTask]:
+    def _create_tasks(self, kv: AsyncClient, sender: _SendPool) -> dict[str, AsyncScheduledTask]:
         max_attempts = _read_setting(self.app.conf, "beat_dkv_max_attempts", _DEFAULT_MAX_ATTEMPTS)
         check_count("beat_dkv_max_attempts", max_attempts)
         tasks = {}

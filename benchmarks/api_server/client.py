@@ -43,7 +43,7 @@ class Client:
         finally:
             self._idle.put(connection)
 
-    def stream(self, path: str) -> Generator[bytes, None, None]:
+    def stream(self, path: str) -> Generator[bytes]:
         """Yield the lines of a response, which gets its own connection."""
         self._check_ready()
         # An idle watch that timed out could not resume after a compaction.

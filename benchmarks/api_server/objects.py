@@ -19,7 +19,7 @@ class Resource(Struct):
     """An object, a list with `items`, or a failure with `code`. Decoding skips all other fields."""
 
     metadata: Metadata
-    items: list["Resource"] = []
+    items: list[Resource] = []
     code: int = 0
 
     @property

@@ -25,7 +25,7 @@ class ProgressBar:
         self.is_shown = is_enabled and sys.stderr.isatty()
         self._progress: Progress | None = None
 
-    def __enter__(self) -> "ProgressBar":
+    def __enter__(self) -> ProgressBar:
         if self.is_shown:
             from rich.console import Console
             from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn

@@ -22,7 +22,7 @@ revocations_option = click.option(
 yes_option = click.option("--yes", is_flag=True, help="Reset without asking for confirmation.")
 
 
-def confirm_reset(plan: "ResetPlan", place: str, *, yes: bool) -> None:
+def confirm_reset(plan: ResetPlan, place: str, *, yes: bool) -> None:
     """List what a reset changes in `place`. Unless `yes`, ask, and raise if it is declined."""
     _print_names("Users to delete, with their passwords", plan.users)
     _print_names("Roles to delete", plan.roles)

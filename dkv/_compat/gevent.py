@@ -75,7 +75,7 @@ def start_thread(work: Callable[[], object]) -> None:
     unpatched("_thread", "start_new_thread")(work, ())
 
 
-def keep_hub_alive_until(event: "SharedEvent") -> None:
+def keep_hub_alive_until(event: SharedEvent) -> None:
     """Keep gevent's hub running until the event is set.
 
     Otherwise a program that waits only for a callback from a real thread would get `LoopExit`.

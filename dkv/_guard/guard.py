@@ -218,7 +218,7 @@ class Guard:
                 send_signal(signum, self._command_pid)
 
 
-def _start_command(command: list[str], watchdog: ParentWatchdog) -> "subprocess.Popen[bytes]":
+def _start_command(command: list[str], watchdog: ParentWatchdog) -> subprocess.Popen[bytes]:
     """Start the command. Call this only once per process.
 
     The process group may have been signalled before the command's process existed. The guard blocks

@@ -38,7 +38,7 @@ class FileVersion(NamedTuple):
     ctime_ns: int
 
     @classmethod
-    def from_stat(cls, status: os.stat_result) -> "FileVersion":
+    def from_stat(cls, status: os.stat_result) -> FileVersion:
         """Return the version of the file that `os.stat` has described."""
         return cls(status.st_ino, status.st_size, status.st_ctime_ns)
 

@@ -95,7 +95,7 @@ if sys.platform == "win32":
         """Return an empty `Poll` that uses the given `POLL_FUNCTION`."""
         return _SelectPoll(poll_function)
 
-    def create_selector(poll_function: Any) -> "BaseSelector":
+    def create_selector(poll_function: Any) -> BaseSelector:
         """Return a selector for asyncio that uses the given `POLL_FUNCTION`."""
         from selectors import SelectSelector
 
@@ -143,7 +143,7 @@ else:
         """Return an empty `Poll` that uses the given `POLL_FUNCTION`."""
         return poll_function()
 
-    def create_selector(poll_function: Any) -> "BaseSelector":
+    def create_selector(poll_function: Any) -> BaseSelector:
         """Return a selector for asyncio that uses the given `POLL_FUNCTION`."""
         from selectors import PollSelector
 

@@ -204,9 +204,7 @@ class Resolver:
         ips = (self.cache.get(str(address)), self._working.get(str(address)))
         return tuple(dict.fromkeys(filter(None, ips)))
 
-    def query(
-        self, address: Address, current_ip: str, *, probe: bool, keep_current: bool
-    ) -> "Query":
+    def query(self, address: Address, current_ip: str, *, probe: bool, keep_current: bool) -> Query:
         """Start a lookup, or return the running one. `Route.refresh` describes the options.
 
         A running lookup is reused only if its `probe` is the same. Probing means connecting, which

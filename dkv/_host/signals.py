@@ -20,7 +20,7 @@ def existing_signals(*names: str) -> list[signal.Signals]:
 
 
 def add_signal_handlers(
-    loop: "AbstractEventLoop", signums: Iterable[int], handler: Callable[[int], object]
+    loop: AbstractEventLoop, signums: Iterable[int], handler: Callable[[int], object]
 ) -> None:
     """Call `handler(signum)` on the loop for each of these signals, until the loop is closed."""
 
@@ -59,7 +59,7 @@ def leave_stopping_to_parent() -> None:
         os.register_at_fork(after_in_child=lambda: restore(previous))
 
 
-def receive_signals(loop: "AbstractEventLoop", handler: Callable[[int], None]) -> None:
+def receive_signals(loop: AbstractEventLoop, handler: Callable[[int], None]) -> None:
     """Call `handler(signum)` on the loop for each signal from a user, until the process exits.
 
     Must be called before any other thread is started. Ignored signals, as under `nohup`, stay

@@ -21,17 +21,17 @@ class KeyRange(NamedTuple):
     end: bytes
 
     @staticmethod
-    def under(prefix: bytes) -> "KeyRange":
+    def under(prefix: bytes) -> KeyRange:
         """Return the range of the keys that begin with a prefix."""
         return KeyRange(prefix, end_of_prefix(prefix))
 
     @staticmethod
-    def only(key: bytes) -> "KeyRange":
+    def only(key: bytes) -> KeyRange:
         """Return the range of a single key."""
         return KeyRange(key, key + b"\0")
 
     @staticmethod
-    def from_etcd(key: bytes, range_end: bytes) -> "KeyRange":
+    def from_etcd(key: bytes, range_end: bytes) -> KeyRange:
         """Convert an etcd range, whose `range_end` is empty for one key, or NUL if unbounded."""
         if range_end == b"\0":
             return KeyRange(key, b"")

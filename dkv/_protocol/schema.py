@@ -40,7 +40,7 @@ class BuiltInRole(IntEnum):
         return "client" if self is BuiltInRole.NONE else self.name.lower()
 
     @classmethod
-    def from_label(cls, label: str) -> "BuiltInRole":
+    def from_label(cls, label: str) -> BuiltInRole:
         """Return the role with this `label`."""
         return cls.NONE if label == cls.NONE.label else cls[label.upper()]
 

@@ -17,7 +17,7 @@ class KeyAccess(NamedTuple):
     end: bytes
     write: bool
 
-    def includes(self, other: "KeyAccess") -> bool:
+    def includes(self, other: KeyAccess) -> bool:
         """Return whether this permits everything that `other` does."""
         is_covering = self.start <= other.start and (not self.end or b"" < other.end <= self.end)
         return is_covering and self.write >= other.write

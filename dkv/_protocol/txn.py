@@ -124,8 +124,8 @@ class TxnBody(Struct, frozen=True):
     """
 
     compares: tuple[TxnCompare, ...] = ()
-    then: "tuple[Operation | TxnBody, ...]" = ()
-    otherwise: "tuple[Operation | TxnBody, ...]" = ()
+    then: tuple[Operation | TxnBody, ...] = ()
+    otherwise: tuple[Operation | TxnBody, ...] = ()
 
     def parts(self) -> Iterator[TxnCompare | Operation]:
         """Yield the compares and the operations of both branches, flattening nested bodies."""

@@ -294,7 +294,7 @@ class AsyncMethods(ABC):
         timeout: float | None,
         options: ListOptions,
         max_keys: int | None = None,
-    ) -> AsyncGenerator[Page, None]:
+    ) -> AsyncGenerator[Page]:
         """Iterate over the pages of `list`, up to a total of `max_keys` keys."""
         options = options.copy()
         consistency = options.pop("consistency", None) or self.consistency
@@ -948,7 +948,7 @@ class AsyncMethods(ABC):
 
     # -- access ----------------------------------------------------------------------------------
     @property
-    def access(self) -> "AsyncAccessControl":
+    def access(self) -> AsyncAccessControl:
         """The methods that read and change users, roles and revocations."""
         return AsyncAccessControl(self)
 
@@ -996,7 +996,7 @@ class AsyncMethods(ABC):
 
     async def _read_pages(
         self, first: CallSpec[T], follow: Callable[[T], CallSpec[T] | None], timeout: float | None
-    ) -> AsyncGenerator[T, None]:
+    ) -> AsyncGenerator[T]:
         """Yield the pages of a result that does not change, and let the node read one ahead.
 
         Args:

@@ -95,7 +95,7 @@ class AsyncLease:
         kv: AsyncMethods,
         driver: LoopDriver,
         ttl: float,
-        on_lost: Callable[["AsyncLease"], object] | None,
+        on_lost: Callable[[AsyncLease], object] | None,
         lease: int = 0,
         timeout: float | None = None,
     ) -> None:

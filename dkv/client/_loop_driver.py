@@ -119,7 +119,7 @@ class LoopDriver:
             # An error's traceback holds this frame. A cycle would keep its callers' frames alive.
             del call, future
 
-    def _trace(self, spans: "Spans", call: Call, future: asyncio.Future[CallResult]) -> None:
+    def _trace(self, spans: Spans, call: Call, future: asyncio.Future[CallResult]) -> None:
         """Start a span that ends when the call completes or is cancelled."""
         span = spans.start(call.name)
 
@@ -445,7 +445,7 @@ class LoopDriver:
             )
 
 
-def _call_weakly(method: "weakref.WeakMethod[Callable[..., None]]", *args: int) -> None:
+def _call_weakly(method: weakref.WeakMethod[Callable[..., None]], *args: int) -> None:
     """Call a weakly referenced method, unless its object has been garbage collected."""
     notice_fork()  # A child may run the loop that it has inherited.
     bound_method = method()

@@ -154,7 +154,7 @@ class Difference(_ItemPair):
 
 
 def to_difference(
-    old: Item | None, new: Item | None, last: "Item | Event | Difference | None"
+    old: Item | None, new: Item | None, last: Item | Event | Difference | None
 ) -> Difference:
     """Build a difference that has the author and time of the change `last`, if that is known."""
     if last is None:

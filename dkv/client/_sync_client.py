@@ -320,7 +320,7 @@ class Client(SyncMethods):
                 background.close()
 
     @property
-    def _background(self) -> "BackgroundRunner":
+    def _background(self) -> BackgroundRunner:
         """The runner of the background thread. Raises `Rejected` if the client is closed."""
         if not self._backgrounds:
             # Import lazily, because asyncio takes longer to load than the rest of the client.

@@ -23,11 +23,11 @@ _TRACING_SDK = "opentelemetry.sdk.trace"
 _PROVIDER_LOOKUP_INTERVAL_S = 1.0
 
 _is_traced = ContextVar("dkv_is_traced", default=True)
-_spans: "Spans | None" = None
+_spans: Spans | None = None
 _next_lookup_s = 0.0
 
 
-def active_spans() -> "Spans | None":
+def active_spans() -> Spans | None:
     """Return the factory for spans, or None if the caller's requests are not traced."""
     if _spans is None:
         # Many programs import the API through a library and never set a provider. The lookup is

@@ -267,7 +267,7 @@ class Do:
         ignore_lease: bool = False,
         sequential: bool = False,
         suffix: Key = b"",
-    ) -> "Do":
+    ) -> Do:
         """Set a key.
 
         Args:
@@ -296,7 +296,7 @@ class Do:
         return Do(op, lambda response: Written(response.revision, response.node))
 
     @staticmethod
-    def add(key: Key, by: int = 1) -> "Do":
+    def add(key: Key, by: int = 1) -> Do:
         """Add to a counter that is stored as a decimal integer.
 
         Args:
@@ -309,7 +309,7 @@ class Do:
         return Do(ops.Add(as_bytes(key), by))
 
     @staticmethod
-    def delete(key: Key) -> "Do":
+    def delete(key: Key) -> Do:
         """Delete a key.
 
         Args:
@@ -321,7 +321,7 @@ class Do:
         return Do(ops.Delete(as_bytes(key)), _parse_deleted)
 
     @staticmethod
-    def delete_range(start: Key, end: Key = OMITTED) -> "Do":
+    def delete_range(start: Key, end: Key = OMITTED) -> Do:
         """Delete a range of keys.
 
         Args:
@@ -334,7 +334,7 @@ class Do:
         return Do(calls.delete_range(start, end))
 
     @staticmethod
-    def delete_prefix(prefix: Key) -> "Do":
+    def delete_prefix(prefix: Key) -> Do:
         """Delete the keys under a prefix.
 
         Args:
@@ -349,7 +349,7 @@ class Do:
         return Do.delete_range(*calls.range_to_delete(prefix))
 
     @staticmethod
-    def copy(prefix: Key, to: Key, *, move: bool = False) -> "Do":
+    def copy(prefix: Key, to: Key, *, move: bool = False) -> Do:
         """Copy or move the keys under a prefix, overwriting existing keys.
 
         A transaction cannot skip keys. So `txn` first reads them, and raises `ConditionFailed` if
@@ -370,7 +370,7 @@ class Do:
         return Do(op, copies=[op])
 
     @staticmethod
-    def lease_grant(lease: int, ttl: float) -> "Do":
+    def lease_grant(lease: int, ttl: float) -> Do:
         """Grant a lease.
 
         Args:
@@ -386,7 +386,7 @@ class Do:
         return Do(ops.LeaseGrant(lease, calls.ttl_ms(ttl)), calls.parse_ttl)
 
     @staticmethod
-    def lease_revoke(lease: HasId | int) -> "Do":
+    def lease_revoke(lease: HasId | int) -> Do:
         """Revoke a lease and delete its keys.
 
         Args:
@@ -398,7 +398,7 @@ class Do:
         return Do(ops.LeaseRevoke(lease_id(lease)))
 
     @staticmethod
-    def get(key: Key, *, revision: int | None = None) -> "Do":
+    def get(key: Key, *, revision: int | None = None) -> Do:
         """Read a key. The read sees the writes of earlier operations in the transaction.
 
         Args:
@@ -412,7 +412,7 @@ class Do:
         return Do(op, partial(calls.parse_item, op.key))
 
     @staticmethod
-    def list(prefix: Key | None = None, **options: Unpack[PageOptions]) -> "Do":
+    def list(prefix: Key | None = None, **options: Unpack[PageOptions]) -> Do:
         """Read the first page of the keys under a prefix or in a range.
 
         Args:
@@ -436,8 +436,8 @@ class Do:
 
     @staticmethod
     def txn(
-        when: Iterable[Compare] = (), then: Iterable["Do"] = (), otherwise: Iterable["Do"] = ()
-    ) -> "Do":
+        when: Iterable[Compare] = (), then: Iterable[Do] = (), otherwise: Iterable[Do] = ()
+    ) -> Do:
         """Nest a transaction. Its conditions see the store from before the outermost transaction.
 
         Args:

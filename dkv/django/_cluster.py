@@ -27,7 +27,7 @@ _PYTEST_PLUGINS = ("dkv.pytest_plugin", "pytest_django.plugin")
 # with the same port. There is no lock, because a fork could inherit it while it is held.
 _clients: dict[tuple[ClusterOptions, WallClock | None], Client] = {}
 # Under test, a process's lock guards its variables and the start of its spare cluster.
-_locks: dict[ProcessIdentity, "threading.RLock"] = {}
+_locks: dict[ProcessIdentity, threading.RLock] = {}
 
 
 def connect(connection: ClusterOptions) -> Client:
@@ -118,7 +118,7 @@ class _TestSelection:
 _selection = _TestSelection()
 
 
-def _get_lock() -> "threading.RLock":
+def _get_lock() -> threading.RLock:
     return _locks.setdefault(current_process(), threading.RLock())
 
 

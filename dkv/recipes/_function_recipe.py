@@ -28,7 +28,7 @@ _SLOW_STOP_WARNING_S = 10.0
 class BaseLeadership:
     """The members of a leadership or a scheduled run that need no request."""
 
-    def __init__(self, source: "AsyncLeaderPermit | BaseLeadership") -> None:
+    def __init__(self, source: AsyncLeaderPermit | BaseLeadership) -> None:
         self._source = source
 
     @property

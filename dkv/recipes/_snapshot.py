@@ -85,7 +85,7 @@ class CacheTable(Generic[T]):
         entries = self.merged()
         return tuple([entries[key].decoded for key in sorted(entries)])
 
-    def updated(self, changes: dict[str, CacheEntry[T] | None]) -> "CacheTable[T]":
+    def updated(self, changes: dict[str, CacheEntry[T] | None]) -> CacheTable[T]:
         """Return a table that includes these changes."""
         growth = sum(bool(entry) - bool(self.get(key)) for key, entry in changes.items())
         table = replace(self, recent=self.recent | changes, size=self.size + growth)
@@ -93,7 +93,7 @@ class CacheTable(Generic[T]):
             return CacheTable(base=table.merged(), size=table.size)
         return table
 
-    def changes_since(self, earlier: "CacheTable[T]") -> dict[str, CacheEntry[T] | None]:
+    def changes_since(self, earlier: CacheTable[T]) -> dict[str, CacheEntry[T] | None]:
         """Return the changes that turn another table into this one. This reads all entries."""
         draft = _Draft(earlier)
         for key, entry in (dict.fromkeys(earlier.merged()) | self.merged()).items():

@@ -391,7 +391,7 @@ class MemoryCluster:
                     self._send(self._node.replies.popleft())
                 idle_ms = min(self._node.idle_us() // MS + 1, _POLL_MS)
 
-    def _receive(self, listener: "zmq.Socket[bytes]") -> FromClient | None:
+    def _receive(self, listener: zmq.Socket[bytes]) -> FromClient | None:
         index = self._listeners.index(listener)
         if index in self._disconnected:
             return None
@@ -418,7 +418,7 @@ class MemoryCluster:
         self._listeners[index].send_multipart((routing_id, frame))
 
 
-def _wait_for_requests(listeners: "list[zmq.Socket[bytes]]", timeout_ms: int) -> list[Any]:
+def _wait_for_requests(listeners: list[zmq.Socket[bytes]], timeout_ms: int) -> list[Any]:
     """Return the listeners that have a request. This may return none before the timeout."""
     try:
         ready, _writable, _failed = zmq.select(listeners, [], [], timeout_ms / 1_000)

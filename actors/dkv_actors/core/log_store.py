@@ -82,7 +82,7 @@ class HardState(NamedTuple):
             self.feature_level,
         )
 
-    def with_configuration(self, config: Configuration) -> "HardState":
+    def with_configuration(self, config: Configuration) -> HardState:
         """Return a copy that stores this configuration."""
         return self._replace(
             initial_config_index=config.initial_config_index,

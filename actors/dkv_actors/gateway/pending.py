@@ -29,10 +29,10 @@ def parse_leader_code(number: int) -> Code:
 class BatchOwner(Protocol[RequestT]):
     """The gateway component that is responsible for a batch."""
 
-    def retry(self, number: int, batch: "PendingBatch[RequestT]", requests: list[RequestT]) -> None:
+    def retry(self, number: int, batch: PendingBatch[RequestT], requests: list[RequestT]) -> None:
         """Resend `requests`, the members of the batch that still need a reply."""
 
-    def handle_rejection(self, batch: "PendingBatch[RequestT]", code: Code) -> None:
+    def handle_rejection(self, batch: PendingBatch[RequestT], code: Code) -> None:
         """Handle a batch that the consensus actor has rejected. It is no longer registered."""
 
 

@@ -74,7 +74,7 @@ class Settings(NamedTuple):
     peer_prefers_loopback: bool = False
     client_prefers_loopback: bool = False
 
-    def narrow_to_loopback(self, member_addresses: Iterable[str]) -> "Settings":
+    def narrow_to_loopback(self, member_addresses: Iterable[str]) -> Settings:
         """Move the ports that prefer it to 127.0.0.1, unless a member has another address.
 
         Args:

@@ -95,7 +95,7 @@ class _Poll(WatchPoll):
         self.wake_range = self.range
         self.timer = 0
 
-    def can_share_push(self, authorized: "_Poll", now_us: int) -> bool:
+    def can_share_push(self, authorized: _Poll, now_us: int) -> bool:
         """Return whether this poll may get the next push of one that has just been authorized."""
         # A principal's certificates can have different roles, and be revoked separately.
         return (

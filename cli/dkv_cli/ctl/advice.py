@@ -76,7 +76,7 @@ def name_cluster(options: GlobalOptions, command: str, *, with_credentials: bool
     return " ".join([command, *words])
 
 
-def _spell_credentials(options: GlobalOptions, target: "Context") -> list[str]:
+def _spell_credentials(options: GlobalOptions, target: Context) -> list[str]:
     """Return options with the absolute paths of the credentials, and never their text."""
     from dkv._text.advice import quote_argument
 
@@ -90,7 +90,7 @@ def _spell_credentials(options: GlobalOptions, target: "Context") -> list[str]:
     return words
 
 
-def _implies_endpoints(target: "Context") -> bool:
+def _implies_endpoints(target: Context) -> bool:
     """Return whether the target's context or bundle file leads to its endpoints."""
     from dkv.client._config.target import TargetOptions, find_target
 

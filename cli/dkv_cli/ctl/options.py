@@ -36,7 +36,7 @@ class GlobalOptions:
 
     endpoint: tuple[str, ...] | None = None
     # The bundle's path, or its content.
-    bundle: "Path | BundleText | None" = None
+    bundle: Path | BundleText | None = None
     certs: Path | None = None
     cert: Path | None = None
     key: Path | None = None
@@ -54,7 +54,7 @@ class GlobalOptions:
         self._make_rereadable = cache(_make_rereadable)  # A pipe can be read only once.
         self._get_passphrase = cache(_get_passphrase)  # A command prompts only once.
 
-    def command_line_target(self) -> "TargetOptions":
+    def command_line_target(self) -> TargetOptions:
         """Return the connection options from the command line, ignoring environment variables."""
         from dkv.client._config.target import TargetOptions
 
@@ -66,7 +66,7 @@ class GlobalOptions:
         }
         return TargetOptions(**values)
 
-    def target(self) -> "Context":
+    def target(self) -> Context:
         """Resolve the endpoints and credentials from options, variables and saved contexts."""
         from dkv.client._config.target import find_target
 
@@ -87,7 +87,7 @@ class GlobalOptions:
         """The output format."""
         return self.output or "table"
 
-    def client(self) -> "Client":
+    def client(self) -> Client:
         """Create a client for the selected cluster."""
         from dkv.client import Client
 
@@ -120,7 +120,7 @@ class GlobalOptions:
             "pin": bool(self.pin),
         }
 
-    def _credentials(self, target: "Context") -> dict[str, Any]:
+    def _credentials(self, target: Context) -> dict[str, Any]:
         if target.insecure:
             return {"insecure": True}
         if not isinstance(target.bundle, str):
@@ -146,7 +146,7 @@ def _make_rereadable(path: str) -> str:
     return make_rereadable(path)
 
 
-def _get_passphrase(key: "Path | BundleText") -> str | None:
+def _get_passphrase(key: Path | BundleText) -> str | None:
     from dkv._security.secrets import ENCRYPTED_MARKER, is_encrypted
 
     # An encrypted key is marked by a comment line.

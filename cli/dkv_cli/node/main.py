@@ -490,7 +490,7 @@ def _reject_empty_identity(ctx: click.Context) -> None:
         raise Misconfigured(f"{label} is empty; give it a value, or remove it to use the default")
 
 
-def _exit_with_error(error: "DkvError | ActorCrashError", log_format: str = "text") -> None:
+def _exit_with_error(error: DkvError | ActorCrashError, log_format: str = "text") -> None:
     """Report the error in the log format, and exit without waiting for the node's threads."""
     is_expected = isinstance(error, DkvError)
     code = getattr(error, "exit_code", ExitCode.MISCONFIGURED) if is_expected else 1

@@ -103,7 +103,7 @@ def build_settings(params: dict[str, Any], defaulted: Collection[str] = ()) -> S
 
 def build_etcd_spec(
     params: dict[str, Any], explicit: set[str], settings: Settings
-) -> "ChildSpec | None":
+) -> ChildSpec | None:
     """Describe the etcd port, or return None if that is disabled."""
     if params["listen_etcd"].strip():
         from dkv_cli.node.etcd_options import build_child_spec

@@ -285,7 +285,7 @@ class SyncMethods(ABC):
         timeout: float | None,
         options: ListOptions,
         max_keys: int | None = None,
-    ) -> Generator[Page, None, None]:
+    ) -> Generator[Page]:
         """Iterate over the pages of `list`, up to a total of `max_keys` keys."""
         options = options.copy()
         consistency = options.pop("consistency", None) or self.consistency
@@ -935,7 +935,7 @@ class SyncMethods(ABC):
 
     # -- access ----------------------------------------------------------------------------------
     @property
-    def access(self) -> "AccessControl":
+    def access(self) -> AccessControl:
         """The methods that read and change users, roles and revocations."""
         return AccessControl(self)
 
@@ -979,7 +979,7 @@ class SyncMethods(ABC):
 
     def _read_pages(
         self, first: CallSpec[T], follow: Callable[[T], CallSpec[T] | None], timeout: float | None
-    ) -> Generator[T, None, None]:
+    ) -> Generator[T]:
         """Yield the pages of a result that does not change, and let the node read one ahead.
 
         Args:

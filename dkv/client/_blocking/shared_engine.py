@@ -156,12 +156,12 @@ class SharedEngine:
         if not early.answer(self._engine.retries, call):
             self._engine.begin(call)
 
-    def _create_temporary(self) -> "SharedEngine":
+    def _create_temporary(self) -> SharedEngine:
         if self._engine.is_closed:
             raise closed_error()
         return _TemporaryEngine(copy(self._engine))
 
-    def for_pipeline(self) -> "SharedEngine":
+    def for_pipeline(self) -> SharedEngine:
         """Return the object on which a new pipeline calls `begin` and `runner`."""
         notice_fork()
         return self if self._may_stay_connected else self._create_temporary()
@@ -181,7 +181,7 @@ class SharedEngine:
         notice_fork()
         return partial(self._run, self._queue)
 
-    def _run(self, queue: "list[_Waiter]", is_done: Callable[[], object]) -> None:
+    def _run(self, queue: list[_Waiter], is_done: Callable[[], object]) -> None:
         notice_fork()
         if self._is_nested():
             raise Uncertain(Code.CONNECTION_LOST, _NESTED_CALL_MESSAGE, "unknown")
@@ -223,7 +223,7 @@ class SharedEngine:
         )
 
     # -- waiting ---------------------------------------------------------------------------------
-    def _wait(self, queue: "list[_Waiter]", is_done: Callable[[], object]) -> None:
+    def _wait(self, queue: list[_Waiter], is_done: Callable[[], object]) -> None:
         """Block until `is_done()` is true, and drive the engine whenever this thread is first."""
         waiter = _Waiter(is_done)
         ready: Iterable[tuple[int, int]] | None = None
@@ -338,7 +338,7 @@ class _TemporaryEngine(SharedEngine):
         self._pending.add(done)
         return size
 
-    def _run(self, queue: "list[_Waiter]", is_done: Callable[[], object]) -> None:
+    def _run(self, queue: list[_Waiter], is_done: Callable[[], object]) -> None:
         super()._run(queue, is_done)
         if not self._pending:
             self._disconnect()

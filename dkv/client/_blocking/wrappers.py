@@ -27,7 +27,7 @@ class Watch:
     It waits through outages of any length. Iterating raises the same errors as `next`.
     """
 
-    def __init__(self, background: "BackgroundRunner", inner: "AsyncWatch") -> None:
+    def __init__(self, background: BackgroundRunner, inner: AsyncWatch) -> None:
         self._run = background.run
         self._run_cleanup = background.run_cleanup
         self._inner = background.run(inner.__aenter__)
@@ -113,8 +113,8 @@ class Lease:
 
     def __init__(
         self,
-        background: "BackgroundRunner",
-        create_inner: Callable[[Callable[[Any], None]], "AsyncLease"],
+        background: BackgroundRunner,
+        create_inner: Callable[[Callable[[Any], None]], AsyncLease],
         on_lost: Callable[[Any], object] | None,
     ) -> None:
         check_on_lost(on_lost)

@@ -88,7 +88,7 @@ class ClientLog:
 
 
 @cache
-def client_logger() -> "Logger":
+def client_logger() -> Logger:
     """Return the client's logger. `logging` loads slowly, and most commands never need it."""
     import logging
 

@@ -105,7 +105,7 @@ class CallSpec(Struct, Generic[T], frozen=True):
     barrier: int = 0
     early: EarlyRead | None = None
 
-    def with_timeout(self, timeout: float) -> "CallSpec[T]":
+    def with_timeout(self, timeout: float) -> CallSpec[T]:
         """Return a copy with its own timeout in seconds. Raise `Invalid` if it is out of range."""
         if isinstance(timeout, bool) or not 0 < as_seconds("timeout", timeout) <= _MAX_TIMEOUT_S:
             message = (

@@ -136,7 +136,7 @@ class Engine:
         self.monitor = ConnectionMonitor(monotonic_us)
         self._reset_state()
 
-    def __copy__(self) -> "Engine":
+    def __copy__(self) -> Engine:
         """Return an engine for the same nodes with its own sockets."""
         other = object.__new__(Engine)
         other.__dict__ |= self.__dict__

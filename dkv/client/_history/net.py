@@ -101,7 +101,7 @@ def net_changes(
 
 
 def _try_replay(
-    replay: Replay, spans: "_Spans", keys: KeyRange, skip_hidden: bool
+    replay: Replay, spans: _Spans, keys: KeyRange, skip_hidden: bool
 ) -> Procedure[bool]:
     """Add the changes to `spans`, and return False as soon as a scan would have been cheaper."""
     names = NameFilter(keys.start)

@@ -50,7 +50,7 @@ class Permit:
         lost: A `threading.Event` that is set when the permit is lost.
     """
 
-    def __init__(self, background: _Runner, inner: "AsyncPermit") -> None:
+    def __init__(self, background: _Runner, inner: AsyncPermit) -> None:
         self.token = inner.token
         self.lost: threading.Event = LossEvent()
         self._background = background
@@ -105,7 +105,7 @@ class Permit:
 class LeaderPermit(Permit):
     """The `Permit` of an election's leader. Releasing it resigns the leadership."""
 
-    _inner: "AsyncLeaderPermit"
+    _inner: AsyncLeaderPermit
 
     def proclaim(self, value: Key, *, timeout: float | None = None) -> None:
         """Publish a new value without giving up the leadership.
@@ -123,7 +123,7 @@ class LeaderPermit(Permit):
 def _acquire(
     background: _Runner,
     kind: type[PermitT],
-    acquire_inner: Callable[[], Awaitable["AsyncPermit | None"]],
+    acquire_inner: Callable[[], Awaitable[AsyncPermit | None]],
     on_lost: Callable[[PermitT], object] | None,
 ) -> PermitT | None:
     """Run an asynchronous acquisition, and wrap its permit."""
@@ -171,7 +171,7 @@ class BaseLock(NotAPermit):
     def __init__(
         self,
         background: _Runner,
-        inner: "AsyncBaseLock",
+        inner: AsyncBaseLock,
         on_lost: Callable[[Permit], object] | None,
     ) -> None:
         check_on_lost(on_lost)
@@ -252,7 +252,7 @@ class BaseLock(NotAPermit):
 class Lock(BaseLock):
     """A distributed lock, returned by `Client.lock`: a `BaseLock` with one holder at a time."""
 
-    _inner: "AsyncLock"
+    _inner: AsyncLock
 
     def holder(self, *, timeout: float | None = None) -> Item | None:
         """Ask the cluster who holds the lock.
@@ -273,7 +273,7 @@ class Election:
     def __init__(
         self,
         background: _Runner,
-        inner: "AsyncElection",
+        inner: AsyncElection,
         on_lost: Callable[[LeaderPermit], object] | None,
     ) -> None:
         check_on_lost(on_lost)
@@ -348,7 +348,7 @@ class Election:
 class _LeaderChanges(Iterator[Item | None]):
     """The result of `observe`. Unlike a generator, it is not finished by a signal's exception."""
 
-    def __init__(self, background: _Runner, inner: "AsyncLeaderChanges") -> None:
+    def __init__(self, background: _Runner, inner: AsyncLeaderChanges) -> None:
         self._background = background
         self._inner = inner
 

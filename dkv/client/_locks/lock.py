@@ -191,7 +191,7 @@ class AsyncElection:
         """
         return self._observe()
 
-    def _observe(self) -> "AsyncLeaderChanges":
+    def _observe(self) -> AsyncLeaderChanges:
         return AsyncLeaderChanges(self._spec)
 
 

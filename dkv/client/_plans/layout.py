@@ -66,14 +66,14 @@ class Layout:
         self.ignored: set[KeyRange] = set()
         self._names = names
 
-    def successor(self) -> "Layout":
+    def successor(self) -> Layout:
         """Return an empty layout that remembers where other keys have been seen."""
         layout = Layout(self.keys.start, self._names)
         layout.once_leased = self.once_leased.copy()
         layout.ignored = self.ignored.copy()
         return layout
 
-    def with_leases_everywhere(self) -> "Layout":
+    def with_leases_everywhere(self) -> Layout:
         """Return a copy that allows for leased keys between any two keys."""
         occupied = [*map(KeyRange.only, {*self.managed, *self.records}), *self.ignored]
         layout = copy(self)

@@ -31,7 +31,7 @@ class _SlotBatch:
         self._caller: SlotPlace | None = None
         self._timer: timers.Timer | None = None
 
-    async def wait_to_call(self, member: "SlotPlace") -> bool:
+    async def wait_to_call(self, member: SlotPlace) -> bool:
         if self.is_slow or member not in self.members:
             return False
         future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
@@ -39,7 +39,7 @@ class _SlotBatch:
         self._choose_caller()
         return await future
 
-    def remove(self, member: "SlotPlace") -> None:
+    def remove(self, member: SlotPlace) -> None:
         if member not in self.members:
             return
         self.members.remove(member)
@@ -65,7 +65,7 @@ class _SlotBatch:
         for member in list(self._waiting):
             self._answer(member, may_call=False)
 
-    def _answer(self, member: "SlotPlace", *, may_call: bool) -> None:
+    def _answer(self, member: SlotPlace, *, may_call: bool) -> None:
         if (future := self._waiting.pop(member, None)) and not future.done():
             future.set_result(may_call)
 

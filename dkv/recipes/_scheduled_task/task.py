@@ -64,7 +64,7 @@ _QUOTA_DELAY_S = 5.0
 # The work of a turn. It gets the permit, and a time that is safe to record.
 _Turn = Callable[[AsyncLeaderPermit, datetime], Awaitable[None]]
 # The task that was last started for each client's `id` and each name.
-_started_tasks: "WeakValueDictionary[tuple[int, bytes], AsyncScheduledTask]" = WeakValueDictionary()
+_started_tasks: WeakValueDictionary[tuple[int, bytes], AsyncScheduledTask] = WeakValueDictionary()
 
 
 class _ClockError(Invalid):

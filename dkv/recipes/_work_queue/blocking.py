@@ -102,7 +102,7 @@ class WorkQueue(QueueAdmin):
         return self._inner.name
 
     @property
-    def dead_letters(self) -> "WorkQueue":
+    def dead_letters(self) -> WorkQueue:
         """The queue of jobs that have failed `max_attempts` times.
 
         It is an ordinary queue, which a worker can process. It retries its jobs forever.

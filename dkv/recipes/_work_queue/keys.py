@@ -127,7 +127,7 @@ class QueueKeys:
         return self.name + _DEAD_LETTERS_SUFFIX
 
     @property
-    def default_origin(self) -> "QueueKeys | None":
+    def default_origin(self) -> QueueKeys | None:
         """The queue whose default dead-letter queue this is, if its name is that of one."""
         name = self.name.removesuffix(_DEAD_LETTERS_SUFFIX)
         return QueueKeys(name + "/") if name and name != self.name else None
@@ -147,7 +147,7 @@ class QueueKeys:
                 f"use at most {_MAX_NAME_BYTES}",
             )
 
-    def dead_letters(self, name: Key | None) -> "QueueKeys":
+    def dead_letters(self, name: Key | None) -> QueueKeys:
         """Return the keys of this queue's dead-letter queue. None selects the default name."""
         keys = QueueKeys(self.default_dead_letter_name if name is None else name)
         if keys.name == self.name:
@@ -158,7 +158,7 @@ class QueueKeys:
             )
         return keys
 
-    def owns(self, letter: "JobKeys") -> bool | None:
+    def owns(self, letter: JobKeys) -> bool | None:
         """Return whether a dead letter comes from this queue, or None if it does not tell."""
         if origin := letter.dead_origin:
             return origin == self.origin
@@ -167,14 +167,14 @@ class QueueKeys:
         # A letter that has a count of attempts, but no mark, is in its default dead-letter queue.
         return None if letter.dead_attempts is None else False
 
-    def find_job(self, key: bytes) -> "JobKeys | None":
+    def find_job(self, key: bytes) -> JobKeys | None:
         """Return the keys of the job whose value `key` holds, or None if it is in no lane."""
         for lane in self.lanes:
             if key.startswith(lane):
                 return JobKeys(self, lane, key[len(lane) :])
         return None
 
-    def first_keys(self, job_id: bytes) -> "JobKeys":
+    def first_keys(self, job_id: bytes) -> JobKeys:
         """Return the keys that a job has until it moves."""
         if parse_due(job_id) is not None:
             return JobKeys(self, self.delayed, job_id)
@@ -295,26 +295,26 @@ class JobKeys:
         others = (self.name, self.reason, self.again) if leaves_queue else ()
         return of_position + [key for key in others if key]
 
-    def revived(self, queue: QueueKeys) -> "JobKeys":
+    def revived(self, queue: QueueKeys) -> JobKeys:
         """Return a dead letter's keys as a job without failures, for `build_append`."""
         return self._moved(queue, queue.queued if self.name else queue.jobs, b"0.0")
 
-    def at_back(self, revision: int, failures: int, *, is_doomed: bool = False) -> "JobKeys":
+    def at_back(self, revision: int, failures: int, *, is_doomed: bool = False) -> JobKeys:
         """Return the same job's keys behind all jobs that were added up to `revision`."""
         start = b"%016x.%b" % (revision, _encode_count(failures, is_doomed))
         return self._moved(self.queue, self.queue.queued, start)
 
-    def delayed_until(self, due_ms: int, failures: int, *, is_doomed: bool = False) -> "JobKeys":
+    def delayed_until(self, due_ms: int, failures: int, *, is_doomed: bool = False) -> JobKeys:
         """Return the same job's keys among the delayed jobs."""
         start = b"%b.%b" % (encode_due(due_ms), _encode_count(failures, is_doomed))
         return self._moved(self.queue, self.queue.delayed, start)
 
-    def as_dead_letter(self, queue: QueueKeys, revision: int, attempts: int) -> "JobKeys":
+    def as_dead_letter(self, queue: QueueKeys, revision: int, attempts: int) -> JobKeys:
         """Return the same job's keys at the back of a dead-letter queue."""
         is_default = queue.name == self.queue.default_dead_letter_name
         origin = b"" if is_default else self.queue.origin
         start = b"%016x.%dx%b" % (revision, min(attempts, _MAX_SHOWN_ATTEMPTS), origin)
         return self._moved(queue, queue.jobs, start)
 
-    def _moved(self, queue: QueueKeys, lane: bytes, start: bytes) -> "JobKeys":
+    def _moved(self, queue: QueueKeys, lane: bytes, start: bytes) -> JobKeys:
         return JobKeys(queue, lane, start + _RETRY_SEPARATOR + self.id)

@@ -90,7 +90,7 @@ class AsyncWorkQueue(AsyncQueueAdmin):
         return self._keys.name
 
     @property
-    def dead_letters(self) -> "AsyncWorkQueue":
+    def dead_letters(self) -> AsyncWorkQueue:
         """The queue of jobs that have failed `max_attempts` times. It retries its jobs forever."""
         return self._open_dead_letters(partial(AsyncWorkQueue, self._kv))
 

@@ -18,7 +18,7 @@ class RetryPolicy(NamedTuple):
     max_retry_delay: float
     dead_letter_queue: QueueKeys
 
-    def with_max_attempts(self, max_attempts: int | None) -> "RetryPolicy":
+    def with_max_attempts(self, max_attempts: int | None) -> RetryPolicy:
         """Return the same policy with another limit."""
         return self._replace(max_attempts=max_attempts)
 

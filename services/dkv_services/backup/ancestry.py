@@ -138,9 +138,7 @@ def _read_gaps(repository: Repository, objects: Chain) -> set[Gap]:
         return set(base.header.gaps)
 
 
-def _read_until(
-    repository: Repository, objects: Chain, revision: int
-) -> Generator[Version, None, None]:
+def _read_until(repository: Repository, objects: Chain, revision: int) -> Generator[Version]:
     segments = tuple(item for item in objects.segments if item.after < revision)
     for batch in read_versions(
         repository, RestorePlan(objects.base, segments, objects.base, revision)

@@ -121,7 +121,7 @@ class BucketStore:
         next(chunks)  # This raises if the object does not exist.
         yield reader_from(chunks)
 
-    def _get(self, name: str, offset: int) -> "GetResult":
+    def _get(self, name: str, offset: int) -> GetResult:
         options: GetOptions = {"range": {"offset": offset}} if offset else {}
         response = self._client.get(self._root + name, options=options)
         if is_weak(response.meta["e_tag"]):
@@ -192,7 +192,7 @@ class BucketStore:
         self._delete_batch(self._client_with_timeout(self._timeout_s, bulk_delete=False), batch)
         self._has_bulk_delete = False
 
-    def _delete_batch(self, client: "obstore.store.ObjectStore", batch: tuple[str, ...]) -> None:
+    def _delete_batch(self, client: obstore.store.ObjectStore, batch: tuple[str, ...]) -> None:
         with self._storage_errors("delete from"):
             try:
                 client.delete(batch)
@@ -216,7 +216,7 @@ def _create_client(
     checksums: bool = False,
     bulk_delete: bool = True,
     retries: bool = True,
-) -> "obstore.store.ObjectStore":
+) -> obstore.store.ObjectStore:
     # By default obstore retries for three minutes, during which callers could report nothing.
     retry_config: RetryConfig = {
         "max_retries": _RETRIES if retries else 0,

@@ -216,7 +216,7 @@ class Timeline:
             self.id.startswith(text) or self.id.endswith(text) or self.cluster.hex().endswith(text)
         )
 
-    def ran_beside(self, other: "Timeline") -> bool:
+    def ran_beside(self, other: Timeline) -> bool:
         """Return whether another cluster was backed up during the same period."""
         return (
             self.cluster != other.cluster
@@ -224,13 +224,13 @@ class Timeline:
             and other.objects[0].created_ms < self.objects[-1].created_ms
         )
 
-    def may_follow(self, other: "Timeline") -> bool:
+    def may_follow(self, other: Timeline) -> bool:
         """Return whether this timeline may have writes or rules that are newer than `other`'s."""
         if self.cluster == other.cluster:
             return self.id != other.id  # The branches of a fork have no order.
         return self.revision >= other.revision or self.ran_beside(other)
 
-    def without(self, excluded: Container[BackupObject]) -> "Timeline":
+    def without(self, excluded: Container[BackupObject]) -> Timeline:
         """Return the timeline without some objects."""
         objects = [item for item in self.objects if item not in excluded]
         return Timeline(self.cluster, objects, self.branch)
@@ -250,7 +250,7 @@ class Timeline:
         previous_ms = previous[0].last_write_ms if previous else 0
         return previous_ms if max(previous_ms, segment.max_write_ms) <= segment.last_write_ms else 0
 
-    def encrypted_to(self, recipients_tag: str) -> "Timeline":
+    def encrypted_to(self, recipients_tag: str) -> Timeline:
         """Return the part of the timeline that was written for one set of recipients."""
         objects = [item for item in self.objects if item.recipients_tag == recipients_tag]
         return self if len(objects) == len(self.objects) else Timeline(self.cluster, objects)

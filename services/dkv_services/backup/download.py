@@ -169,7 +169,7 @@ def fetch_versions(
 
 def _fetch_parts(
     kv: Client, first_part: SnapshotResult, metadata: BackupMetadata
-) -> Generator[SnapshotResult, None, None]:
+) -> Generator[SnapshotResult]:
     """Yield all parts of a full backup, of which the last is empty."""
 
     def call_after(part: SnapshotResult, *, serializable: bool = True) -> CallSpec[SnapshotResult]:

@@ -88,7 +88,7 @@ class Repository:
         self._downloads: dict[BackupObject, Future[bytes]] = {}
         self._readable_recipients_tags: set[str] = set()
 
-    def streaming(self) -> "Repository":
+    def streaming(self) -> Repository:
         """Return a reader without the cache and the warning, for a look at the start of objects."""
         return Repository(self.store, self._identities)
 
@@ -147,7 +147,7 @@ class Repository:
                 raise ObjectError(item, "the access rules do not match the object's name")
             return reader.header.access
 
-    def prefetch(self, items: Iterable[BackupObject]) -> Generator[BackupObject, None, None]:
+    def prefetch(self, items: Iterable[BackupObject]) -> Generator[BackupObject]:
         """Yield the objects in order, while downloading the next few in the background.
 
         A failed download raises its error only when the caller opens that object.

@@ -150,7 +150,7 @@ class CertificateDirectory:
         self._authority: Authority | None = None
         self._is_in_step = False
 
-    def __enter__(self) -> "CertificateDirectory":
+    def __enter__(self) -> CertificateDirectory:
         try:
             check_directory(self.path)
             if self._create:

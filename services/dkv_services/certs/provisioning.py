@@ -119,7 +119,7 @@ def renew_certificates(
             )
 
 
-def create_x509_issuer(directory: CertificateDirectory) -> "X509Issuer":
+def create_x509_issuer(directory: CertificateDirectory) -> X509Issuer:
     """Create an `X509Issuer`, importing the optional and slow `cryptography` package on demand.
 
     Raises:

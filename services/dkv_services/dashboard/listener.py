@@ -112,7 +112,7 @@ class _Connection(asyncio.BufferedProtocol):
     def __init__(
         self,
         http: asyncio.Protocol,
-        unauthenticated: "dict[_Connection, asyncio.TimerHandle]",
+        unauthenticated: dict[_Connection, asyncio.TimerHandle],
         auth_timeout_s: float,
     ) -> None:
         self._http = http

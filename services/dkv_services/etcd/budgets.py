@@ -76,7 +76,7 @@ class Budgets:
         self.unauthenticated = Budget(unauthenticated_memory, None)
         self._users: dict[str, Budget] = {}
 
-    def for_user(self, user: str) -> "Budget":
+    def for_user(self, user: str) -> Budget:
         """Return a user's budget. The empty name stands for all anonymous callers."""
         if user not in self._users:
             self._users[user] = Budget(self.memory, user)

@@ -78,7 +78,7 @@ class MemoryAccount:
 
     def __init__(
         self,
-        pool: "MemoryPool",
+        pool: MemoryPool,
         on_evict: Callable[[str], None] | None = None,
         client: object = None,
     ) -> None:
@@ -117,7 +117,7 @@ class MemoryAccount:
         self.transferred_bytes = 0
         self.pool.end_response(self)
 
-    def move_to_pool(self, pool: "MemoryPool") -> None:
+    def move_to_pool(self, pool: MemoryPool) -> None:
         """Transfer the account's current and future charges to another pool."""
         if pool is self.pool or self.is_closed:
             return

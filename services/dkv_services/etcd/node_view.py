@@ -93,7 +93,7 @@ class NodeView:
         """The node's limit on the size of a request. JSON may be 1.5 times as large."""
         return self.cluster_info.limits["request_bytes_max"]
 
-    def singleton(self, factory: Callable[["NodeView"], T]) -> T:
+    def singleton(self, factory: Callable[[NodeView], T]) -> T:
         """Return the port-wide instance of a class, creating it on first use."""
         if factory not in self._singletons:
             self._singletons[factory] = factory(self)

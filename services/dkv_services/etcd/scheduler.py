@@ -53,13 +53,13 @@ class _Step(Struct):
 class _QueuedSource(NamedTuple):
     priority: float
     arrival: int
-    source: "Source"
+    source: Source
 
 
 class Owner(Protocol):
     """The call or connection that a task works for. Urgent tasks run first within their queue."""
 
-    run_queue: "RunQueue"
+    run_queue: RunQueue
     is_urgent: bool
 
 

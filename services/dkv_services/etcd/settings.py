@@ -78,7 +78,7 @@ class PortSettings(NamedTuple):
         return json.dumps({**self._asdict(), "advertised": dict(self.advertised)}).encode() + b"\n"
 
     @staticmethod
-    def from_line(line: bytes | str) -> "PortSettings":
+    def from_line(line: bytes | str) -> PortSettings:
         """Parse the output of `to_line`."""
         fields = json.loads(line)
         fields["listen"] = Address(*fields["listen"])

@@ -307,7 +307,7 @@ class LocalCluster:
         self._exit_code = exit_code
         self._is_stopping = True
 
-    def _start_node(self, name: str) -> "subprocess.Popen[bytes]":
+    def _start_node(self, name: str) -> subprocess.Popen[bytes]:
         """Start a node in its own process group.
 
         Ctrl-C then reaches only this process, which stops the nodes cleanly. `DKV_*` variables are

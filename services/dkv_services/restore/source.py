@@ -109,7 +109,7 @@ class VerifiedBackup(NamedTuple):
     point: RestorePoint | None = None
     timeline: str = ""
 
-    def with_access(self, access: Access) -> "VerifiedBackup":
+    def with_access(self, access: Access) -> VerifiedBackup:
         """Return a copy that restores other access rules."""
         header = self.summary.header._replace(access=access.pack())
         return self._replace(summary=self.summary._replace(header=header))

@@ -49,7 +49,7 @@ def _list_lease_ids(process: ClientProcess) -> list[int]:
     return [LeaseStatus(*row).id for row in rows]
 
 
-def _cancel_repeatedly(task: "asyncio.Future[None]") -> None:
+def _cancel_repeatedly(task: asyncio.Future[None]) -> None:
     """Cancel a task at each `await` from now on, as a cancel scope of anyio does."""
     if task.cancel():
         task.get_loop().call_soon(_cancel_repeatedly, task)

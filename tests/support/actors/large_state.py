@@ -110,7 +110,7 @@ class _MeteredStateMachine:
         _items, count, *_ = self.read("list", count_only=True, **fields)
         return int(count)
 
-    def receive_snapshot(self, sender: "_MeteredStateMachine") -> None:
+    def receive_snapshot(self, sender: _MeteredStateMachine) -> None:
         outbox = self.run(InstallSnapshot(1, sender.machine._runner.state.applied_index))
         while requests := [msg for msg in outbox if isinstance(msg, ChunkRequest)]:
             responses = sender.run(ReadChunk("n2", b"", *astuple(requests[0])))

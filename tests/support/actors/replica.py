@@ -163,7 +163,7 @@ class Replica:
         """Run compaction to completion, and return the number of deleted versions."""
         return sum(compact(self.state))
 
-    def restart(self) -> "Replica":
+    def restart(self) -> Replica:
         """Return a replica with what the disk holds. Uncommitted changes are lost."""
         self.disk.lose_unsynced()
         replica = Replica(self.limits, self.disk)

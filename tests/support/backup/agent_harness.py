@@ -52,7 +52,7 @@ class ManualExecutor(Executor):
 class SteppedAgent(BackupAgent):
     """An agent with a `ManualExecutor`. The keyword arguments are those of `AgentSettings`."""
 
-    def __init__(self, harness: "AgentHarness", **settings: Any) -> None:
+    def __init__(self, harness: AgentHarness, **settings: Any) -> None:
         self._harness = harness
         self.jobs = ManualExecutor()
         clock = Clock(lambda: harness.wall_ms + harness.agent_skew_ms, lambda: harness.elapsed_s)

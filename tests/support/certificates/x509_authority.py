@@ -21,9 +21,7 @@ class ExternalAuthority:
     It is an intermediate CA if it has a `parent`, and a self-signed root otherwise.
     """
 
-    def __init__(
-        self, directory: Path, name: str, parent: "ExternalAuthority | None" = None
-    ) -> None:
+    def __init__(self, directory: Path, name: str, parent: ExternalAuthority | None = None) -> None:
         self._directory = directory
         self._name = _build_x509_name(name)
         self._key = ec.generate_private_key(ec.SECP384R1())

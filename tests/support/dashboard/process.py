@@ -58,7 +58,7 @@ class Dashboard:
             self._find_link, "the dashboard's login link", timeout_s=WAIT_TIMEOUT_S
         )
 
-    def __enter__(self) -> "Dashboard":
+    def __enter__(self) -> Dashboard:
         return self
 
     def __exit__(

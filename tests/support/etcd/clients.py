@@ -44,7 +44,7 @@ class GrpcClient:
                 address, grpc.ssl_channel_credentials(*files), options
             )
 
-    def __enter__(self) -> "GrpcClient":
+    def __enter__(self) -> GrpcClient:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -63,7 +63,7 @@ class GrpcClient:
 
     def stream(
         self, method: str, /, timeout: float = 3 * WAIT_TIMEOUT_S, **first_request: Any
-    ) -> "Stream":
+    ) -> Stream:
         """Start a call without waiting for a response, and send `first_request` if given."""
         stream = Stream(self, method, timeout)
         if first_request:
@@ -85,7 +85,7 @@ class Stream(Iterator[MessageDict]):
         # The call is also a `grpc.Future`, which the type stubs omit.
         self._call.add_done_callback(lambda _: self.half_close())
 
-    def __enter__(self) -> "Stream":
+    def __enter__(self) -> Stream:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -122,7 +122,7 @@ class JsonClient:
             else http.client.HTTPConnection(address, timeout=WAIT_TIMEOUT_S)
         )
 
-    def __enter__(self) -> "JsonClient":
+    def __enter__(self) -> JsonClient:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -28,7 +28,7 @@ class EtcdPorts:
         other: An external CA, whose clients the ports also trust unless they are open.
     """
 
-    def __init__(self, cluster: "Cluster", scheme: str) -> None:
+    def __init__(self, cluster: Cluster, scheme: str) -> None:
         self._cluster = cluster
         self._scheme = scheme
         self.ca = cluster.certs / "etcd-ca.crt"

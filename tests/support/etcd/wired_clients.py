@@ -60,7 +60,7 @@ class WiredClient:
         await async_wait_until(lambda: stream in self.read().statuses, "the call ends")
         return self.statuses[stream]
 
-    def read(self) -> "WiredClient":
+    def read(self) -> WiredClient:
         """Process the frames that have arrived."""
         output = self.socket.output
         while len(output) >= (size := 9 + int.from_bytes(output[:3])):

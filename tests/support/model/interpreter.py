@@ -221,7 +221,7 @@ class Interpreter:
         second_prefix: bytes,
         notes: bytes,
         not_before_ms: int,
-    ) -> "Read":
+    ) -> Read:
         named = [part for part in (prefix, second_prefix, markers, notes) if part]
         reject_if(any(one.startswith(other) for one, other in permutations(named, 2)), "invalid")
         free = self._find_free([part for part in (prefix, second_prefix) if part], markers, start)
@@ -337,7 +337,7 @@ class Interpreter:
         reject_if(0 < revision < self._compacted, "compacted")
         return self._snapshots[revision] if revision else self.keys
 
-    def _get(self, key: bytes, revision: int) -> "Read":
+    def _get(self, key: bytes, revision: int) -> Read:
         item = self._as_of(revision).get(key)
         return Read(item and item[1:], len(self.changes))  # A get omits the key.
 
@@ -359,7 +359,7 @@ class Interpreter:
         full: bool,
         suffix: bytes,
         suffix_length: int,
-    ) -> "Read":
+    ) -> Read:
         items = items_within(self._as_of(revision), start, end)
         suffixes = (
             re.findall(b"." * suffix_length, suffix, re.DOTALL) if suffix_length else [suffix]

@@ -26,7 +26,7 @@ class ModelFloors(NamedTuple):
     def at(self, key: bytes) -> int:
         return max((cut[2] for cut in self.cuts if is_within(key, *cut[:2])), default=0)
 
-    def after_compact(self, revision: int, packed_cuts: bytes) -> "ModelFloors":
+    def after_compact(self, revision: int, packed_cuts: bytes) -> ModelFloors:
         """Return the floors after the operation `compact`, or raise `RejectedError`."""
         compacted = max(self.compacted, revision)
         cuts = msgpack.unpackb(packed_cuts) if packed_cuts else [(b"", b"", revision)]

@@ -215,7 +215,7 @@ class Rules(NamedTuple):
             "access_auth": not enables_auth or "admin" in self.users.get("root", ()),
         }.get(op[0], True)
 
-    def after(self, op: tuple[Any, ...]) -> "Rules":
+    def after(self, op: tuple[Any, ...]) -> Rules:
         """Return the rules after an access control operation. A rejected one changes nothing."""
         if not self.accepts(op):
             return self
@@ -231,7 +231,7 @@ class Rules(NamedTuple):
         change = self._change_role if op[0].startswith("access_role_") else self._change_user
         return change(op[0], **fields)._drop_dangling()
 
-    def _change_user(self, kind: str, name: str, role: str = "", **_ignored: Any) -> "Rules":
+    def _change_user(self, kind: str, name: str, role: str = "", **_ignored: Any) -> Rules:
         users = dict(self.users)
         match kind:
             case "access_user_add":
@@ -244,7 +244,7 @@ class Rules(NamedTuple):
                 users[name] -= {role}
         return self._replace(users=users)
 
-    def _change_role(self, kind: str, name: str, **fields: Any) -> "Rules":
+    def _change_role(self, kind: str, name: str, **fields: Any) -> Rules:
         users = dict(self.users)
         roles = dict(self.roles)
         old = roles.pop(name, frozenset())
@@ -259,7 +259,7 @@ class Rules(NamedTuple):
                 users[name[1:]] = users.get(name[1:], frozenset()) | {name}
         return self._replace(users=users, roles=roles)
 
-    def _drop_dangling(self) -> "Rules":
+    def _drop_dangling(self) -> Rules:
         """Drop personal roles that are empty or unassigned, and assignments of missing roles."""
         roles = {
             name: permissions

@@ -64,7 +64,7 @@ class Dealer:
         self._monitor = self.socket.get_monitor_socket(_HANDSHAKE_EVENTS | zmq.EVENT_DISCONNECTED)
         self.socket.connect(f"tcp://127.0.0.1:{port}")
 
-    def __enter__(self) -> "Dealer":
+    def __enter__(self) -> Dealer:
         return self
 
     def __exit__(
@@ -140,7 +140,7 @@ class ProtocolClient(Dealer):
         if principal:
             assert reply_code(self.authenticate(read_certificate_file(cluster, principal))) == "ok"
 
-    def __enter__(self) -> "ProtocolClient":
+    def __enter__(self) -> ProtocolClient:
         return self
 
     def send_frames(self, *frames: bytes) -> None:
@@ -205,7 +205,7 @@ class PeerImpersonator(Dealer):
         super().__init__(cluster.nodes[target].peer_port, keys)
         self.envelope = envelope
 
-    def __enter__(self) -> "PeerImpersonator":
+    def __enter__(self) -> PeerImpersonator:
         return self
 
     def send(self, *messages: Any, **overrides: Any) -> None:

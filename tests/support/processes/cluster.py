@@ -171,7 +171,7 @@ class Cluster:
         return list(self.nodes)
 
     @property
-    def etcd(self) -> "EtcdPorts":
+    def etcd(self) -> EtcdPorts:
         assert self._etcd, "the cluster was created without `etcd`"
         return self._etcd
 

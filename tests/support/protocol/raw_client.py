@@ -80,7 +80,7 @@ class RawConnection:
 
     def __init__(
         self,
-        context: "zmq.Context[zmq.Socket[bytes]]",
+        context: zmq.Context[zmq.Socket[bytes]],
         address: str,
         pair: CurvePair | None,
         server_key: bytes,

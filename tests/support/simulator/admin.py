@@ -67,7 +67,7 @@ class AdminMixin:
     """The administrative methods of `World`, which provides the attributes declared here."""
 
     names: tuple[str, ...]
-    nodes: dict[str, "Node"]
+    nodes: dict[str, Node]
     admin_responses: dict[int, AdminResponse]
     _last_request_id: int
     deliver: Any

@@ -47,7 +47,7 @@ class StateFile:
         self.undo: list[UndoRecord] = []  # For the open transaction.
         self.committing: list[UndoRecord] = []  # For the commit in progress.
 
-    def copy(self) -> "StateFile":
+    def copy(self) -> StateFile:
         clone = StateFile()
         clone.meta = self.meta
         clone.records = {**self.records}
@@ -277,7 +277,7 @@ class SimDisk:
         }
 
     # -- the whole directory ---------------------------------------------------------------------
-    def copy(self) -> "SimDisk":
+    def copy(self) -> SimDisk:
         """Return an image of the directory, as a power cut at this moment would leave it."""
         clone = SimDisk()
         clone._copy_from(self, PARTS)
@@ -289,7 +289,7 @@ class SimDisk:
                 clone._undo(changes)
         return clone
 
-    def roll_back(self, image: "SimDisk", parts: Iterable[str] = PARTS) -> None:
+    def roll_back(self, image: SimDisk, parts: Iterable[str] = PARTS) -> None:
         """Replace the files of `parts` by those of an earlier image. The node must be down."""
         self.lose_unsynced()
         self._copy_from(image.copy(), parts)
@@ -299,7 +299,7 @@ class SimDisk:
         self.lose_unsynced()
         self._clear(parts)
 
-    def _copy_from(self, other: "SimDisk", parts: Iterable[str]) -> None:
+    def _copy_from(self, other: SimDisk, parts: Iterable[str]) -> None:
         if LOG in parts:
             self.hard_state = other.hard_state
             self.entries = {**other.entries}

@@ -136,7 +136,7 @@ def _header_revision(reply: MessageDict) -> int:
 
 
 # -- watches -------------------------------------------------------------------------------------
-def watch(etcd: FailoverClient, prefix: bytes, next_revision: int) -> Generator[Change, None, None]:
+def watch(etcd: FailoverClient, prefix: bytes, next_revision: int) -> Generator[Change]:
     """Yield the changes under `prefix`, starting at `next_revision`.
 
     After an interruption, the watch resumes after the last event or progress notification. Short

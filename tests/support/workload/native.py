@@ -9,7 +9,7 @@ from tests.support.workload.checks import Change
 from tests.support.workload.runner import LOCK, LOCK_TTL_S, TIMEOUT_S
 
 
-def watch(kv: Client, prefix: bytes, revision: int) -> Generator[Change, None, None]:
+def watch(kv: Client, prefix: bytes, revision: int) -> Generator[Change]:
     with kv.watch(prefix=prefix, revision=revision) as events:
         for event in events:
             yield Change(event.mod_revision, event.key, event.value)

@@ -31,7 +31,7 @@ TIMEOUT_S = 120.0
 _USES_PER_SHARED_KEY = 200
 
 # Yields the changes under a prefix, starting at a revision.
-Watcher = Callable[[bytes, int], Generator[Change, None, None]]
+Watcher = Callable[[bytes, int], Generator[Change]]
 # Holds `LOCK` during a block. Yields the monotonic time before which its lease cannot expire, or
 # None if it has given up waiting.
 Contender = Callable[[], AbstractContextManager[float | None]]

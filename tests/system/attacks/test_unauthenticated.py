@@ -72,7 +72,7 @@ class UnauthenticatedClients:
                 dealer.send(_REQUEST)
             assert all(dealer.poll(int(WAIT_TIMEOUT_S * 1_000)) for dealer in batch)
 
-    def _connect(self) -> "zmq.Socket[bytes]":
+    def _connect(self) -> zmq.Socket[bytes]:
         dealer = self._context.socket(zmq.DEALER)
         small_queues = [(zmq.LINGER, 0), (zmq.SNDHWM, 2), (zmq.RCVHWM, 2)]
         for option, value in (

@@ -36,7 +36,7 @@ class BackgroundWriter:
         self.max_puts = MAX_RECENT_HASHES * 3 // 4
         self._thread = threading.Thread(target=self._run)
 
-    def __enter__(self) -> "BackgroundWriter":
+    def __enter__(self) -> BackgroundWriter:
         self._thread.start()
         return self
 

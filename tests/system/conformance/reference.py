@@ -89,7 +89,7 @@ def read_secret(path: str, fault: str) -> bytes:
     return Path(path).read_bytes()
 
 
-def read_bundle(path: str) -> tuple["Credentials", str]:
+def read_bundle(path: str) -> tuple[Credentials, str]:
     """Return the credentials and the endpoints from a bundle."""
     is_text = "-----BEGIN " in path and not has_fault("treats_bundle_text_as_path")
     text = path.encode() if is_text else read_secret(path, "accepts_readable_bundle")
@@ -100,7 +100,7 @@ def read_bundle(path: str) -> tuple["Credentials", str]:
     return Credentials(trust, certificate, key), match[1].decode().strip() if match else ""
 
 
-def read_credentials() -> tuple["Credentials", str]:
+def read_credentials() -> tuple[Credentials, str]:
     """Return the credentials that the environment names, and the endpoints of a bundle."""
     try:
         if "DKV_BUNDLE" in os.environ:

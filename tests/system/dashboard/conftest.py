@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 # With session scope, Playwright's event loop would break later tests that call `asyncio.run`.
 @pytest.fixture(scope="module")
-def browser() -> Iterator["Browser"]:
+def browser() -> Iterator[Browser]:
     # `make test` loads this file without Playwright installed.
     from tests.support.dashboard.browser import find_chromium, launch_browser
 

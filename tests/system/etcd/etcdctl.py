@@ -12,7 +12,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S
 class BackgroundProcess:
     """A running process with line-based access to its stdin and stdout."""
 
-    def __init__(self, process: "subprocess.Popen[str]") -> None:
+    def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
 
     def write_line(self, line: str) -> None:

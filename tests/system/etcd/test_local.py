@@ -25,7 +25,7 @@ def test_printed_command_and_certificates_work(tmp_path: Path) -> None:
     local = Local(tmp_path, etcd=True)
     first_port = local.etcd_port
 
-    def run(line: str) -> "subprocess.CompletedProcess[str]":
+    def run(line: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             ["sh", "-c", line], cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S
         )

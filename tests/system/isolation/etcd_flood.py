@@ -78,7 +78,7 @@ def _json_calls(method: Method, request: MessageDict, token: str) -> Iterator[by
     return (f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body for body in bodies)
 
 
-def create_senders(method: Method, token: str, reads: bool, user_agent: str) -> list["Sender"]:
+def create_senders(method: Method, token: str, reads: bool, user_agent: str) -> list[Sender]:
     """Return four senders: a costly and an inflating request, each over gRPC and JSON."""
     senders = []
     for request in (

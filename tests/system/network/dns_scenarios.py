@@ -103,7 +103,7 @@ def hostname_cluster(directory: Path, dns: NameServer, size: int = 3) -> Cluster
     return cluster
 
 
-def dkvctl(*args: str, timeout: float = 30) -> "subprocess.CompletedProcess[str]":
+def dkvctl(*args: str, timeout: float = 30) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "dkv_cli.ctl.main", "--insecure", *args]
     return subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False)
 

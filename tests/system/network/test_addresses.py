@@ -19,7 +19,7 @@ from tests.support.processes.cluster import Cluster
 MALFORMED_ADDRESS = "$HOST:2380"
 
 
-def dkvctl(*args: str) -> "subprocess.CompletedProcess[str]":
+def dkvctl(*args: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "dkv_cli.ctl.main", "--insecure", *args]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 

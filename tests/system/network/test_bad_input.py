@@ -309,7 +309,7 @@ def test_client_ignores_replies_that_do_not_match_its_request(harness: AttackHar
         context.destroy(500)
 
 
-def _serve_invalid_replies(server: "zmq.Socket[bytes]", certificate: bytes) -> None:
+def _serve_invalid_replies(server: zmq.Socket[bytes], certificate: bytes) -> None:
     def build_get_reply(
         message_id: Any, value: bytes, *, op_index: int = 0, version: int = PROTOCOL_VERSION
     ) -> bytes:

@@ -187,7 +187,7 @@ class LinkHarness:
         return addresses
 
     @contextmanager
-    def listen_as_n2(self, host: str) -> Iterator["zmq.Socket[bytes]"]:
+    def listen_as_n2(self, host: str) -> Iterator[zmq.Socket[bytes]]:
         with self.context.socket(zmq.ROUTER) as n2:
             n2.set(zmq.CURVE_SERVER, 1)
             n2.set(zmq.CURVE_SECRETKEY, N2_KEYS.secret)
@@ -203,7 +203,7 @@ class LinkHarness:
             self.links.poll()
         self.now_us = end_us
 
-    def first_frame_reaches(self, n2: "zmq.Socket[bytes]", host: str) -> bool:
+    def first_frame_reaches(self, n2: zmq.Socket[bytes], host: str) -> bool:
         assert self.link.ip == f"{host}:{self.port}"
         wait_until(lambda: self.link.is_up, "the link is up")
         self.links.send("n2", b"vote")

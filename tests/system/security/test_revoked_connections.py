@@ -29,7 +29,7 @@ def revoke(node: Cluster, name: str) -> None:
         assert admin.execute(ops.AccessRevoke(name, time.time_ns() // 1_000_000, 2**40)).result
 
 
-def run_dkvctl(node: Cluster, principal: str, *args: str) -> "subprocess.CompletedProcess[str]":
+def run_dkvctl(node: Cluster, principal: str, *args: str) -> subprocess.CompletedProcess[str]:
     options = [f"--{name}={path}" for name, path in node.client_options(principal).items()]
     command = [sys.executable, "-m", "dkv_cli.ctl.main", f"--endpoint={node.endpoints()[0]}"]
     return subprocess.run([*command, *options, *args], capture_output=True, text=True, timeout=60)

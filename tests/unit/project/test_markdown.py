@@ -39,7 +39,7 @@ class Problem(NamedTuple):
     message: str
 
     @classmethod
-    def at(cls, token: Token, message: str) -> "Problem":
+    def at(cls, token: Token, message: str) -> Problem:
         """Return a problem on the first line of a token."""
         return cls(token.map[0] + 1, message)
 

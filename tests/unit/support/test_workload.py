@@ -77,7 +77,7 @@ def test_write_that_is_executed_twice_is_detected(kv: Client) -> None:
 @pytest.mark.parametrize("position", [0, 1], ids=["all keys", "prefix"])
 @pytest.mark.parametrize("copies", [0, 2], ids=["missed", "repeated"])
 def test_wrong_event_is_detected(kv: Client, position: int, copies: int) -> None:
-    def faulty_watch(prefix: bytes, revision: int) -> Generator[Change, None, None]:
+    def faulty_watch(prefix: bytes, revision: int) -> Generator[Change]:
         changes = native.watch(kv, prefix, revision)
         yield from [next(changes)] * copies
         yield from changes

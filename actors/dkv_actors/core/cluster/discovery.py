@@ -39,7 +39,7 @@ class NodeInfo(NamedTuple):
     invited: tuple[str, ...] = ()
 
     @classmethod
-    def from_result(cls, info: JoinInfoResult) -> "NodeInfo":
+    def from_result(cls, info: JoinInfoResult) -> NodeInfo:
         """Convert from the client protocol."""
         names = tuple(info.initial_members)
         seed = ClusterSeed(info.trust_domain, info.cluster_token, names, info.restore_id)

@@ -29,19 +29,19 @@ class OldVersions(NamedTuple):
         names: Its key.
     """
 
-    ids: "array[int]"
-    end_ids: "array[int]"
-    sizes: "array[int]"
+    ids: array[int]
+    end_ids: array[int]
+    sizes: array[int]
     names: list[bytes]
 
-    def select(self, flags: list[bool]) -> "OldVersions":
+    def select(self, flags: list[bool]) -> OldVersions:
         """Return the versions whose flag is set."""
         if all(flags):
             return self
         ids, end_ids, sizes = (array("q", compress(column, flags)) for column in self[:3])
         return OldVersions(ids, end_ids, sizes, list(compress(self.names, flags)))
 
-    def joined(self, other: "OldVersions") -> "OldVersions":
+    def joined(self, other: OldVersions) -> OldVersions:
         """Return these versions and the others."""
         return OldVersions(
             self.ids + other.ids,

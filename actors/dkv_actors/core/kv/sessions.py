@@ -141,7 +141,7 @@ class Session:
         return pack((self.owner, self.last_used_ms, self.lowest_sequence, responses))
 
     @classmethod
-    def unpack(cls, packed: bytes) -> "Session":
+    def unpack(cls, packed: bytes) -> Session:
         """Deserialize the output of `pack`."""
         owner, last_used_ms, lowest_sequence, responses = unpack(packed, use_list=False)
         session = cls(owner, last_used_ms)

@@ -26,7 +26,7 @@ class RecentTerms(NamedTuple):
 
     packed: bytes
 
-    def begin(self, entry: Entry) -> "RecentTerms":
+    def begin(self, entry: Entry) -> RecentTerms:
         """Return these terms and the one that starts with `entry`."""
         packed = self.packed + _TERM.pack(entry.index, entry.checksum)
         return RecentTerms(packed[-MAX_TERMS * _TERM.size :])

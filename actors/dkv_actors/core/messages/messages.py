@@ -80,7 +80,7 @@ class ReplicatedEntry(Struct, frozen=True, array_like=True, gc=False, forbid_unk
     payload: bytes
 
     @classmethod
-    def from_entry(cls, entry: Entry) -> "ReplicatedEntry":
+    def from_entry(cls, entry: Entry) -> ReplicatedEntry:
         """Return the part of `entry` that is sent to followers."""
         return cls(entry.term, entry.kind, entry.cluster_time_ms, entry.timestamp_ms, entry.payload)
 
@@ -618,7 +618,7 @@ class ChunkRead(LocalMessage, frozen=True):
 
     member: str
     configuration: bytes
-    chunk: "Chunk"
+    chunk: Chunk
 
 
 class Installed(LocalMessage, frozen=True):

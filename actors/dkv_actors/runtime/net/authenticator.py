@@ -366,7 +366,7 @@ class ZapHandler(threading.Thread):
         return _ZapReply(b"200", b"OK", z85.encode(key))
 
 
-def _connect_monitor(context: Context, address: str) -> "zmq.Socket[bytes]":
+def _connect_monitor(context: Context, address: str) -> zmq.Socket[bytes]:
     """Subscribe to a socket monitor. The queue is unbounded, so the I/O thread never blocks."""
     monitor = context.socket(zmq.PAIR)
     monitor.set(zmq.LINGER, 0)

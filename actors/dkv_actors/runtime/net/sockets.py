@@ -81,7 +81,7 @@ class KeyPair(NamedTuple):
 KeyProvider = Callable[[], KeyPair | None]
 
 
-def _set_tcp_options(socket: "zmq.Socket[bytes]", max_frame_bytes: int) -> None:
+def _set_tcp_options(socket: zmq.Socket[bytes], max_frame_bytes: int) -> None:
     """Set the options that all TCP sockets share.
 
     ZeroMQ's heartbeats stay off. libzmq up to 4.3.5 aborts the process (assertion `!_io_error`) if
@@ -282,7 +282,7 @@ class Port:
                 self._skipped_sender = None
                 return
 
-    def _count_frame(self, connection: Connection | None, part: "zmq.Frame") -> None:
+    def _count_frame(self, connection: Connection | None, part: zmq.Frame) -> None:
         """Account for a frame that was read. It is orphaned if its connection has closed."""
         size = len(part) + self._frame_overhead
         if connection is not None:
@@ -301,7 +301,7 @@ class Port:
             self.connections.clear_orphaned_frames()
             self._closed_user_ids.clear()
 
-    def _identify(self, routing_id: bytes, frame: "zmq.Frame") -> Connection | None:
+    def _identify(self, routing_id: bytes, frame: zmq.Frame) -> Connection | None:
         """Find the connection of a new or unauthenticated sender, or None to ignore the message.
 
         The connection is closed if the ZAP handler did not issue its routing id, in which case a
@@ -336,7 +336,7 @@ class Port:
         self._zap_handler.close()
 
 
-def _read_property(frame: "zmq.Frame", name: Literal["User-Id", "Peer-Address"]) -> str:
+def _read_property(frame: zmq.Frame, name: Literal["User-Id", "Peer-Address"]) -> str:
     try:
         return str(frame.get(name))
     except zmq.ZMQError:
@@ -394,7 +394,7 @@ class ClientPort(Port):
         self.unsent = unsent
         self.socket.copy_threshold = 0  # ZeroMQ can only track frames that it does not copy.
 
-    def _identify(self, routing_id: bytes, frame: "zmq.Frame") -> Connection | None:
+    def _identify(self, routing_id: bytes, frame: zmq.Frame) -> Connection | None:
         """Also ignore requests from closed connections, since nobody would get the responses."""
         connection = super()._identify(routing_id, frame)
         if connection is None:
@@ -548,7 +548,7 @@ class Link:
             self.close()
             self._socket_error = f"cannot open a socket: {error.strerror or error}"
 
-    def _dial(self, socket: "zmq.Socket[bytes]", ip: str, server_key: bytes) -> None:
+    def _dial(self, socket: zmq.Socket[bytes], ip: str, server_key: bytes) -> None:
         _set_tcp_options(socket, self._max_frame_bytes)
         socket.set(zmq.AFFINITY, AFFINITIES[PEER_DOMAIN])
         socket.set(zmq.IMMEDIATE, 1)
@@ -685,5 +685,5 @@ class Link:
         self._sockets.clear()
 
 
-def _is_up(socket: "zmq.Socket[bytes]") -> bool:
+def _is_up(socket: zmq.Socket[bytes]) -> bool:
     return bool(int(socket.get(zmq.EVENTS)) & zmq.POLLOUT)

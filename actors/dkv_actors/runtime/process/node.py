@@ -322,7 +322,7 @@ class Node:
         """Return the parts of the `status` response that any thread may read."""
         return self._actors.status(self._read_process_status())
 
-    def _serve_http(self) -> "HttpServer | None":
+    def _serve_http(self) -> HttpServer | None:
         """Start the HTTP server for probes and metrics, if it is configured."""
         if self._settings.metrics is None:
             return None
@@ -332,7 +332,7 @@ class Node:
         server.start()
         return server
 
-    def _create_collector(self) -> "MetricsCollector":
+    def _create_collector(self) -> MetricsCollector:
         from dkv_actors.runtime.etcd_port.metrics import Measurements
         from dkv_actors.runtime.monitoring.metrics import MetricsCollector, MetricSources
 

@@ -143,7 +143,7 @@ def read_seed(hard_state: HardState) -> ClusterSeed:
 
 def _read_log(
     log_store: LogStore, hard_state: HardState, watermark: Watermark, meta: Meta
-) -> "_LogReader":
+) -> _LogReader:
     reader = _LogReader(hard_state, watermark, meta.applied_index)
     # The log starts after `base`, the last entry that was trimmed from it.
     for entry in log_store.entries(hard_state.base.index + 1, 2**62):
@@ -156,7 +156,7 @@ def _read_log(
     return reader
 
 
-def _is_snapshot_install_unfinished(reader: "_LogReader", meta: Meta) -> bool:
+def _is_snapshot_install_unfinished(reader: _LogReader, meta: Meta) -> bool:
     """Return whether the node stopped after installing a snapshot but before resetting its log.
 
     After such a crash, state.db ends at the snapshot's last entry, which the log lacks. A damaged

@@ -96,7 +96,7 @@ def dashboard(
     asyncio.run(serve(client_options, options, on_ready=partial(_announce, options)))
 
 
-def _announce(options: "DashboardOptions", link: str) -> None:
+def _announce(options: DashboardOptions, link: str) -> None:
     """Print the login link or write it to the link file, and warn about an exposed port."""
     if options.link_file is None:
         click.echo(link)

@@ -261,7 +261,7 @@ class Importer:
         return self._collector.take(item)
 
     async def _import_queues(
-        self, client: AsyncClient, collector: "QueueCollector", tasks: asyncio.TaskGroup
+        self, client: AsyncClient, collector: QueueCollector, tasks: asyncio.TaskGroup
     ) -> None:
         from dkv_services.admin.import_export.queue_importer import (
             QueueImporter,
@@ -298,7 +298,7 @@ class Importer:
         for _ in range(_MAX_CONCURRENT_QUEUES):
             tasks.create_task(self._append_jobs(queues))
 
-    async def _append_jobs(self, queues: Iterator["QueueImporter"]) -> None:
+    async def _append_jobs(self, queues: Iterator[QueueImporter]) -> None:
         """Import queues from an iterator that several tasks share."""
         try:
             for queue in queues:

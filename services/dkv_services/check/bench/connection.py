@@ -163,7 +163,7 @@ class LoadConnection:
         return self._socket.address
 
     @property
-    def socket(self) -> "zmq.Socket[bytes]":
+    def socket(self) -> zmq.Socket[bytes]:
         """The ZeroMQ socket to poll for replies."""
         return self._socket.socket
 

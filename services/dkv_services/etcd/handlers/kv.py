@@ -77,7 +77,7 @@ async def range_(call: EtcdCall, request: pb.RangeRequest) -> pb.RangeResponse:
 
 def range_stream(
     call: EtcdCall, request: pb.RangeRequest
-) -> AsyncGenerator[pb.RangeStreamResponse, None]:
+) -> AsyncGenerator[pb.RangeStreamResponse]:
     """Read a range of any size in parts, which merge into the response of `range_`."""
     check_range(request)
     return RangeReader(request, call.node.max_key_bytes).stream(call)

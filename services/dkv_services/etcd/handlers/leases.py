@@ -90,7 +90,7 @@ async def revoke(call: EtcdCall, request: pb.LeaseRevokeRequest) -> pb.LeaseRevo
 
 async def keep_alive(
     call: EtcdCall, requests: AsyncIterator[pb.LeaseKeepAliveRequest]
-) -> AsyncGenerator[pb.LeaseKeepAliveResponse, None]:
+) -> AsyncGenerator[pb.LeaseKeepAliveResponse]:
     """Renew leases, and respond in request order.
 
     Each renewal waits for a commit, so they run concurrently. While too many are pending, no

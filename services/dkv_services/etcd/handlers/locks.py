@@ -170,9 +170,7 @@ async def leader(call: EtcdCall, request: pb.LeaderRequest) -> pb.LeaderResponse
     return pb.LeaderResponse(header=call.header(revision), kv=to_key_value(item))
 
 
-async def observe(
-    call: EtcdCall, request: pb.LeaderRequest
-) -> AsyncGenerator[pb.LeaderResponse, None]:
+async def observe(call: EtcdCall, request: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse]:
     """Stream each value of the current leader, and then those of each following leader."""
     prefix = request.name + b"/"
     sent_revision = 0
@@ -205,14 +203,14 @@ async def observe(
 
 async def _watch_prefix(
     call: EtcdCall, prefix: bytes, start_revision: int
-) -> AsyncGenerator[pb.Event, None]:
+) -> AsyncGenerator[pb.Event]:
     """Yield the events under a prefix. Stop if the next events have been compacted.
 
     This uses the Watch service, which charges the events to the call. The dkv client's watch would
     buffer whole revisions outside the memory limit.
     """
 
-    async def requests() -> AsyncGenerator[pb.WatchRequest, None]:
+    async def requests() -> AsyncGenerator[pb.WatchRequest]:
         create = pb.WatchCreateRequest(
             key=prefix, range_end=end_of_prefix(prefix), start_revision=start_revision
         )

@@ -14,8 +14,8 @@ class RangeTree(NamedTuple):
     """A tree node. `max_end` is the highest range end in its subtree, or empty if unbounded."""
 
     keys: KeyRange
-    left: "RangeTree | None"
-    right: "RangeTree | None"
+    left: RangeTree | None
+    right: RangeTree | None
     max_end: bytes
 
 

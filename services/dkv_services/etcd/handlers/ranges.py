@@ -110,7 +110,7 @@ class RangeReader:
         await self.fill_response(call, first_page, response, revision)
         return response
 
-    async def stream(self, call: EtcdCall) -> AsyncGenerator[pb.RangeStreamResponse, None]:
+    async def stream(self, call: EtcdCall) -> AsyncGenerator[pb.RangeStreamResponse]:
         """Yield a response for each page. Only the last has `header`, `more` and `count`.
 
         The next page is read only after a response has been sent, so the call holds one page at a
@@ -195,7 +195,7 @@ class RangeReader:
 
     async def _pages(
         self, call: EtcdCall, result: ListResult, keys_only: bool = False
-    ) -> AsyncGenerator[_Page, None]:
+    ) -> AsyncGenerator[_Page]:
         """Yield the first page, which is `result`, and then read and yield the others."""
         # This node served the first page, so it has the revision without asking the leader.
         op = replace(self.first_op, total=False, serializable=True)

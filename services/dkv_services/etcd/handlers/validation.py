@@ -30,7 +30,7 @@ class _WriteSet(NamedTuple):
     puts: set[bytes]
     deletions: list[KeyRange]
 
-    def update(self, other: "_WriteSet") -> None:
+    def update(self, other: _WriteSet) -> None:
         self.puts.update(other.puts)
         self.deletions.extend(other.deletions)
 

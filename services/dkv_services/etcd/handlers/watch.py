@@ -75,7 +75,7 @@ _TOO_MANY_WATCHES = (
 
 async def watch(
     call: EtcdCall, requests: AsyncIterator[pb.WatchRequest]
-) -> AsyncGenerator[pb.WatchResponse, None]:
+) -> AsyncGenerator[pb.WatchResponse]:
     """Serve a watch stream until the client closes it.
 
     If the node does not respond, the stream fails with UNAVAILABLE, so that the client reopens it.
@@ -119,7 +119,7 @@ class _Watch:
 
     def __init__(
         self,
-        stream: "_Stream",
+        stream: _Stream,
         watch_id: int,
         keys: KeyRange,
         position: WatchPosition,

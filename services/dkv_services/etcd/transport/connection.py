@@ -66,7 +66,7 @@ class EtcdConnections:
         self,
         capacity: int,
         budgets: Budgets,
-        protocol_factory: Callable[["EtcdConnection", bool], asyncio.Protocol],
+        protocol_factory: Callable[[EtcdConnection, bool], asyncio.Protocol],
     ) -> None:
         self.budgets = budgets
         self.protocol_factory = protocol_factory
@@ -87,7 +87,7 @@ class EtcdConnections:
         """Return whether the connection limit has been reached."""
         return len(self.all) >= self._capacity
 
-    def open(self, host: str = "", tls: SSLContext | None = None) -> "EtcdConnection":
+    def open(self, host: str = "", tls: SSLContext | None = None) -> EtcdConnection:
         """Create a connection. At the limit, this closes an unauthenticated connection."""
         if self.is_full():
             self._warn_limit_reached()
@@ -100,7 +100,7 @@ class EtcdConnections:
         self.unauthenticated[connection] = None
         return connection
 
-    def assign(self, connection: "EtcdConnection", budget: Budget) -> None:
+    def assign(self, connection: EtcdConnection, budget: Budget) -> None:
         """Move a connection to a user's budget, closing another connection if necessary."""
         if connection.account.budget is budget:
             self._by_user[budget].move_to_end(connection)
@@ -136,7 +136,7 @@ class EtcdConnections:
                 self.unauthenticated[connection] = None
                 connection.account.move_to(self.budgets.unauthenticated)
 
-    def remove(self, connection: "EtcdConnection") -> None:
+    def remove(self, connection: EtcdConnection) -> None:
         """Stop tracking a connection."""
         self.all.remove(connection)
         if connection in self.unauthenticated:

@@ -88,7 +88,7 @@ class Http2Server(asyncio.Protocol):
     """
 
     def __init__(
-        self, connection: EtcdConnection, serve: Callable[["Stream"], Awaitable[None]]
+        self, connection: EtcdConnection, serve: Callable[[Stream], Awaitable[None]]
     ) -> None:
         self.connection = connection
         self.session = ngh2.Connection(ngh2.Role.SERVER, _CONFIG)
@@ -223,7 +223,7 @@ class Http2Server(asyncio.Protocol):
             self.connection.account.charge(_TABLE_SLOT_BYTES)
         stream.task = self._loop.create_task(self._run(stream))
 
-    async def _run(self, stream: "Stream") -> None:
+    async def _run(self, stream: Stream) -> None:
         stream.has_started = True
         stream.memory.start()
         try:

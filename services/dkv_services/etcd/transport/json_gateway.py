@@ -96,7 +96,7 @@ class JsonGateway:
         method: Method,
         request: web.BaseRequest,
         memory: CallMemory,
-        body: "_RequestBody",
+        body: _RequestBody,
     ) -> web.StreamResponse:
         connection = memory.connection
         buffer = RequestBuffer(memory)
@@ -139,7 +139,7 @@ class _Http1Exchange(JsonExchange):
         method: Method,
         memory: CallMemory,
         request: web.BaseRequest,
-        body: "_RequestBody",
+        body: _RequestBody,
         buffer: RequestBuffer,
     ) -> None:
         super().__init__(method, memory, buffer)

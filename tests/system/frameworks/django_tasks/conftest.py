@@ -39,7 +39,7 @@ if _HAS_DJANGO:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator["Site"]:
+def site(tmp_path: Path) -> Iterator[Site]:
     """The project on a cluster in memory."""
     from tests.system.frameworks.django_tasks.site import Site
 

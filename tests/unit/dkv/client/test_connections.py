@@ -26,7 +26,7 @@ class FakeNodes:
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._sockets: list[zmq.Socket[bytes]] = []
 
-    def start(self, host: str, port: int = 0) -> "zmq.Socket[bytes]":
+    def start(self, host: str, port: int = 0) -> zmq.Socket[bytes]:
         socket = self.context.socket(zmq.ROUTER)
         socket.bind(f"tcp://{host}:{port or '*'}")
         self._sockets.append(socket)
@@ -40,7 +40,7 @@ def nodes() -> Iterator[FakeNodes]:
     nodes.context.destroy(linger=0)
 
 
-def get_port(socket: "zmq.Socket[bytes]") -> int:
+def get_port(socket: zmq.Socket[bytes]) -> int:
     return int(socket.get_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
 
 

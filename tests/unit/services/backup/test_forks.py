@@ -76,7 +76,7 @@ class Cluster(Replica):
         self.cluster_time_ms = step.time_ms
         return super().apply_entry(step.kind, step.payload)
 
-    def elect(self) -> "Cluster":
+    def elect(self) -> Cluster:
         self.term += 1
         self.apply_entry(EntryKind.NOOP)
         return self
@@ -128,7 +128,7 @@ class Agent(SyncMethods):
         self._jobs.run_jobs()
         self._agent.step()
 
-    def settle(self) -> "Agent":
+    def settle(self) -> Agent:
         for seconds in (10, 0, MAINTENANCE_INTERVAL_S, 0, 0, 0):
             self.step(seconds)
         return self

@@ -36,7 +36,7 @@ class Dashboard:
         self._listener = Listener(self._routes.handle, auth_timeout_s)
         self._writers: list[asyncio.StreamWriter] = []
 
-    async def __aenter__(self) -> "Dashboard":
+    async def __aenter__(self) -> Dashboard:
         await self.kv.put("k", "v")
         self.port = await self._listener.open(["127.0.0.1"], 0)
         self.url = f"http://127.0.0.1:{self.port}"

@@ -76,7 +76,7 @@ class Access:
         roles: Roles | None = None,
         revoked: tuple[Revocation, ...] | None = None,
         auth_enabled: bool | None = None,
-    ) -> "Access":
+    ) -> Access:
         """Return a copy with the given attributes, which are not validated."""
         return Access(
             self.users.values() if users is None else users,
@@ -244,7 +244,7 @@ class Access:
             "auth_enabled": self.auth_enabled,
         }
 
-    def _select_own(self, name: str) -> "Access":
+    def _select_own(self, name: str) -> Access:
         users = [self.users[name]] if name in self.users else []
         roles = [role for user in users for role in user.roles if role in self.roles]
         return self.replace(

@@ -33,8 +33,8 @@ class Census(NamedTuple):
     """
 
     names: list[bytes]
-    counts: "array[int]"
-    sizes: "array[int]"
+    counts: array[int]
+    sizes: array[int]
     revision: int
 
     def count(self, keys: KeyRange) -> int:

@@ -28,7 +28,7 @@ class Floors(NamedTuple):
     times: tuple[tuple[int, int], ...] = ()
 
     @staticmethod
-    def level(revision: int) -> "Floors":
+    def level(revision: int) -> Floors:
         """Return the same floor for all keys."""
         return Floors((b"",), (revision,))
 
@@ -60,17 +60,17 @@ class Floors(NamedTuple):
             last = self.starts[index + 1] if index + 1 < stop else end
             yield Floor(max(start, self.starts[index]), last, self.revisions[index])
 
-    def dated(self, times: Mapping[int, int]) -> "Floors":
+    def dated(self, times: Mapping[int, int]) -> Floors:
         """Return the floors with these times, by revision. Those of no floor are dropped."""
         pairs = [(revision, times.get(revision, 0)) for revision in sorted({*self.revisions})]
         return self._replace(times=tuple(pair for pair in pairs if pair[1]))
 
-    def merged(self, other: "Floors", highest: int) -> "Floors":
+    def merged(self, other: Floors, highest: int) -> Floors:
         """Return the higher floor of each key. None of the other's counts as above `highest`."""
         cuts = [Cut(start, end, revision) for start, end, revision, _ in other.within(b"", b"")]
         return self.raised(cuts, highest).dated(dict(self.times + other.times))
 
-    def raised(self, cuts: Iterable[Cut], highest: int) -> "Floors":
+    def raised(self, cuts: Iterable[Cut], highest: int) -> Floors:
         """Return the floors after some cuts, none of which counts as above `highest`."""
         starts, revisions = list(self.starts), list(self.revisions)
 

@@ -39,7 +39,7 @@ class Kept:
         self.tombstones = 0
         self.cuts: Sequence[Cut] = ()
 
-    def successor(self) -> "Kept":
+    def successor(self) -> Kept:
         """Return a copy to which more versions can be added."""
         kept = Kept(self.floors)
         kept.batches = self.batches.copy()

@@ -190,12 +190,12 @@ class WatchPoll:
             raise self.compacted_error(state)
         return state.cache.get(previous_id)
 
-    def expects_same_response(self, other: "WatchPoll") -> bool:
+    def expects_same_response(self, other: WatchPoll) -> bool:
         """Return whether the next response of another poll is also valid for this one."""
         has_same_start = self._reported_cursor == other._reported_cursor
         return has_same_start and _query(self.op) == _query(other.op)
 
-    def mark_reported(self, other: "WatchPoll") -> None:
+    def mark_reported(self, other: WatchPoll) -> None:
         """Record that the client gets the response that another poll has just packed."""
         self.position = other.position
         self._reported_cursor = other._reported_cursor

@@ -37,7 +37,7 @@ class _BlockingClient(SyncMethods):
 
     consistency = "linearizable"
 
-    def __init__(self, reader: "_Reader") -> None:
+    def __init__(self, reader: _Reader) -> None:
         self._reader = reader
         self._process = reader.process
         self._max_pause_s = reader.rng.choice((0.0, 0.5, 4.0))

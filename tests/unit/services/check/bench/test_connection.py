@@ -41,7 +41,7 @@ def build_error(
 class FakeNode:
     """A node whose replies the test scripts, together with the connection under test."""
 
-    def __init__(self, context: "zmq.Context[Any]") -> None:
+    def __init__(self, context: zmq.Context[Any]) -> None:
         self._context = context
         self._router = context.socket(zmq.ROUTER)
         self._router.set(zmq.LINGER, 0)
