@@ -5,9 +5,7 @@ A constant's name ends in its unit. Limits that only a node enforces are in
 """
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -119,7 +117,7 @@ class RequestLimits(NamedTuple):
         return self._asdict() | {"request_bytes_max": self.request_bytes_max}
 
 
-def take_within_size(
+def take_within_size[T](
     bytes_max: int, items: Sequence[T], size_of: Callable[[T], int]
 ) -> tuple[T, ...]:
     """Return the longest prefix of `items` that fits into `bytes_max`, but at least one item."""

@@ -7,7 +7,7 @@ docs/reference/lowlevel.md.
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from dkv._compat import timers
 from dkv._limits import MAX_TAKE_KEYS
@@ -63,8 +63,6 @@ __all__ = [
     "wall_time",
 ]
 
-T = TypeVar("T")
-
 
 def background_runner(kv: Client) -> BackgroundRunner:
     """Get access to the thread on which a blocking client runs its leases, locks and watches.
@@ -83,7 +81,7 @@ def background_runner(kv: Client) -> BackgroundRunner:
     return kv._background
 
 
-def create_task(kv: AsyncClient, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def create_task[T](kv: AsyncClient, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a background task that is cancelled when the client is closed.
 
     The cancelled task can use the client for up to one more second, to clean up. The task's calls

@@ -6,7 +6,6 @@ its own run, or that spins because of a bug, would make its competitor look slow
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
 
 from benchmarks.harness import machine
 
@@ -14,8 +13,6 @@ DEFAULT_LIMIT_PERCENT = 15.0  # Of one core. On a slow machine, heartbeats alone
 _SETTLE_WINDOW_S = 0.1  # One heartbeat interval.
 _SETTLE_TIMEOUT_S = 30.0
 _MAX_ATTEMPTS = 5
-
-T = TypeVar("T")
 
 
 class NotIdleError(Exception):
@@ -42,7 +39,7 @@ class IdleGuard:
         self._limit_percent = limit_percent
         self._generator_pid = generator_pid
 
-    def measure(self, system: str, run: Callable[[], T]) -> tuple[T, float]:
+    def measure[T](self, system: str, run: Callable[[], T]) -> tuple[T, float]:
         """Wait for all systems to settle, and call `run`. Repeat it if another system was busy.
 
         Returns:
@@ -90,7 +87,7 @@ class IdleGuard:
         )
 
 
-def _measure_cpu_percent(
+def _measure_cpu_percent[T](
     processes: Mapping[str, set[int]], run: Callable[[], T]
 ) -> tuple[T, dict[str, float]]:
     """Return the result of `run`, and the CPU use of each group of processes in the meantime."""

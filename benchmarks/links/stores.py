@@ -8,7 +8,7 @@ import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import grpc
 
@@ -26,7 +26,6 @@ from dkv_services.etcd.proto import etcd_pb2 as pb
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.network import Network
 
-T = TypeVar("T")
 Put = Callable[[bytes, bytes], Awaitable[object]]
 
 REQUEST_ERRORS = (DkvError, grpc.RpcError)
@@ -67,7 +66,7 @@ class Store(Protocol):
         """Kill a member, restart it with an empty disk, and wait until it is a voter again."""
 
 
-async def retry(request: Callable[[], Awaitable[T]]) -> T:
+async def retry[T](request: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request until it succeeds."""
     while True:
         with suppress(*REQUEST_ERRORS):

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import click
 
@@ -25,8 +25,6 @@ from dkv_services.backup.encryption import (
 from dkv_services.backup.object_store import ObjectStore, parse_url
 from dkv_services.backup.restore_point import AfterLastWriteError
 from dkv_services.backup.snapshot_files import has_encrypted_snapshots
-
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 class BackupUrl(click.ParamType[str]):
@@ -93,7 +91,7 @@ timeline_option = click.option(
 )
 
 
-def target_options(command: Command) -> Command:
+def target_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the parameters `to_time` (Unix milliseconds) and `to_revision`. See `check_target`."""
     to_time = click.option(
         "--to-time",
@@ -134,7 +132,7 @@ def check_target(to_time: int | None, to_revision: int | None) -> None:
         raise click.UsageError("--to-time cannot be used with --to-revision")
 
 
-def encryption_options(command: Command) -> Command:
+def encryption_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the parameters that `resolve_recipients` takes."""
     recipient = click.option(
         "--recipient",

@@ -19,7 +19,7 @@ import threading
 from _thread import RLock
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dkv._errors import Misconfigured
 from dkv._host.clock import monotonic_s
@@ -36,7 +36,6 @@ _CONNECT_TIMEOUT_ERROR = "connection timed out"
 
 LookUp = Callable[[Address], tuple[str, ...]]  # The signature of `look_up`.
 _Task = Callable[[], None]
-T = TypeVar("T")
 
 # The first lookup would import this codec on its own thread. A child that is forked at that moment,
 # as after `start(wait=False)`, would inherit half a module, and could never resolve a name.
@@ -362,7 +361,7 @@ def _start_thread(task: _Task) -> threading.Thread:
     return thread
 
 
-def _start_with_signals_blocked(start: Callable[[_Task], T], task: _Task) -> T:
+def _start_with_signals_blocked[T](start: Callable[[_Task], T], task: _Task) -> T:
     """Start a thread that blocks all signals.
 
     Otherwise Ctrl-C might be delivered to the new thread and fail to wake the main thread.

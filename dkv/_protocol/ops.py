@@ -20,7 +20,7 @@ A new operation, argument or choice needs a new feature level (see `dkv._release
 the end. CONTRIBUTING.md has a worked example.
 """
 
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from msgspec.structs import replace
 
@@ -68,10 +68,8 @@ CLASSES: dict[str, type[Operation]] = {}
 # Stands in for unknown operation names, so that no client-chosen text reaches logs or metrics.
 UNKNOWN_OPERATION = "unknown"
 
-_OperationT = TypeVar("_OperationT", bound=Operation)
 
-
-def register(op_class: type[_OperationT]) -> type[_OperationT]:
+def register[OperationT: Operation](op_class: type[OperationT]) -> type[OperationT]:
     """Add an operation to the protocol, and fill in the name and arguments of its `kind`."""
     name = to_snake_case(op_class.__name__)
     op_class.kind = replace(op_class.kind, name=name, arguments=describe_arguments(op_class))

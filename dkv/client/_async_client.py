@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
 from contextvars import Context
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from dkv._compat.forks import notice_fork
 from dkv._errors import RequestError
@@ -30,7 +30,6 @@ from dkv.client._locks.permit import AsyncPermit
 from dkv.client._loop_driver import LoopDriver
 from dkv.client._watch import AsyncWatch, SharedPolls
 
-T = TypeVar("T")
 # The event loop holds only weak references to tasks.
 _listener_tasks: set[asyncio.Future[object]] = set()
 
@@ -115,13 +114,15 @@ class AsyncClient(AsyncMethods):
     def timeout(self, seconds: float) -> None:
         self._driver.timeout = seconds
 
-    def _call(self, request: CallSpec[T], timeout: float | None = None) -> Coroutine[Any, Any, T]:
+    def _call[T](
+        self, request: CallSpec[T], timeout: float | None = None
+    ) -> Coroutine[Any, Any, T]:
         return self._driver.call(request, timeout)
 
     def _send_early(self, request: CallSpec[Any]) -> AbstractContextManager[EarlyRead]:
         return self._driver.send_early(request)
 
-    async def _call_batch(
+    async def _call_batch[T](
         self, requests: Sequence[CallSpec[T]], timeout: float | None
     ) -> Sequence[T | RequestError]:
         return await asyncio.gather(*(self._try_call(request, timeout) for request in requests))

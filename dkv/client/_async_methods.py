@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, aclosing, nullcontext, suppress
 from datetime import datetime
 from functools import partial
 from random import Random, SystemRandom
-from typing import Any, TypeVar, Unpack
+from typing import Any, Unpack
 
 from msgspec.structs import replace
 
@@ -73,8 +73,6 @@ from dkv.client._results import (
     Written,
 )
 from dkv.client._txn import Compare, Do
-
-T = TypeVar("T")
 
 _SINGLE_KEY_ADVICE = "For one key, pass single_key=True."
 
@@ -994,7 +992,7 @@ class AsyncMethods(ABC):
         """
         return await self._call(txn.execute(op), timeout)
 
-    async def _read_pages(
+    async def _read_pages[T](
         self, first: CallSpec[T], follow: Callable[[T], CallSpec[T] | None], timeout: float | None
     ) -> AsyncGenerator[T]:
         """Yield the pages of a result that does not change, and let the node read one ahead.
@@ -1020,7 +1018,7 @@ class AsyncMethods(ABC):
         """Send a read that the block is going to need. Only subclasses can do so."""
         return nullcontext()
 
-    async def _paginate(
+    async def _paginate[T](
         self, build_call: Callable[[bytes], CallSpec[RowPage[T]]], timeout: float | None
     ) -> AsyncIterator[T]:
         """Yield the rows of all pages of a result. `build_call` takes a page token."""
@@ -1033,7 +1031,7 @@ class AsyncMethods(ABC):
                 return
             token = page.token
 
-    async def _run(self, procedure: Procedure[T], timeout: float | None) -> T:
+    async def _run[T](self, procedure: Procedure[T], timeout: float | None) -> T:
         """Make the calls that a procedure asks for, and return its result."""
         try:
             requests = next(procedure)
@@ -1049,20 +1047,20 @@ class AsyncMethods(ABC):
             result: T = stop.value
             return result
 
-    async def _call_batch(
+    async def _call_batch[T](
         self, requests: Sequence[CallSpec[T]], timeout: float | None
     ) -> Sequence[T | RequestError]:
         """Return the results or errors of several calls. Subclasses batch them into a message."""
         return [await self._try_call(request, timeout) for request in requests]
 
-    async def _try_call(self, request: CallSpec[T], timeout: float | None) -> T | RequestError:
+    async def _try_call[T](self, request: CallSpec[T], timeout: float | None) -> T | RequestError:
         try:
             return await self._call(request, timeout)
         except RequestError as error:
             return error
 
     @abstractmethod
-    async def _call(self, request: CallSpec[T], timeout: float | None = None) -> T:
+    async def _call[T](self, request: CallSpec[T], timeout: float | None = None) -> T:
         """Make one call, and return its result."""
 
 

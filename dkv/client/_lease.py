@@ -9,7 +9,7 @@ import asyncio
 import math
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 from msgspec.structs import replace
 
@@ -25,7 +25,6 @@ from dkv.client._tracing import background_work
 from dkv.client._txn import Compare, Do, generate_lease_id, transact
 from dkv.client._watch import RETRY_DELAY_S
 
-T = TypeVar("T")
 _SAFE_TTL_FRACTION = 0.9
 _RENEWALS_PER_TTL = 3
 # Do not wait long to revoke a lost lease. It expires soon anyway, and the cluster is probably
@@ -229,7 +228,7 @@ class AsyncLease:
     def _start_cleanup(self, request: calls.CallSpec[Any]) -> asyncio.Future[Any]:
         return self._driver.start_cleanup(self._after_grant(request))
 
-    def _after_grant(self, request: calls.CallSpec[T]) -> calls.CallSpec[T]:
+    def _after_grant[T](self, request: calls.CallSpec[T]) -> calls.CallSpec[T]:
         """Keep a request from overtaking the grant, and from timing out before it can be sent."""
         if wait_s := self._driver.barrier_wait_s(self._barrier):
             return replace(request, barrier=self._barrier, timeout=wait_s + self._driver.timeout)

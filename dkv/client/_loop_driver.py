@@ -18,7 +18,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from random import Random, SystemRandom
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import zmq
 
@@ -43,7 +43,6 @@ from dkv.client._tracing import TRACING_API, active_spans, background_work
 if TYPE_CHECKING:
     from dkv.client._spans import Spans
 
-T = TypeVar("T")
 # How long `close` waits at each of its steps: for cancelled tasks, for pending cleanups such as
 # lease revocations, and for the session to close.
 _CLOSE_TIMEOUT_S = 1.0
@@ -101,7 +100,7 @@ class LoopDriver:
         self._reset_state()
 
     # -- calls -----------------------------------------------------------------------------------
-    async def call(self, request: CallSpec[T], timeout: float | None) -> T:
+    async def call[T](self, request: CallSpec[T], timeout: float | None) -> T:
         """Make one call, and return its result. Cancelling the caller cancels the call."""
         if timeout is not None:
             request = request.with_timeout(timeout)
@@ -221,7 +220,7 @@ class LoopDriver:
         return call
 
     # -- background work -------------------------------------------------------------------------
-    def create_task(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def create_task[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task that `close` cancels. See `dkv.lowlevel.create_task`."""
         try:
             self.claim_loop()

@@ -2,7 +2,7 @@
 
 import warnings
 from collections.abc import Callable, Iterable
-from typing import Any, Generic, NoReturn, Self, TypeVar
+from typing import Any, NoReturn, Self
 
 from dkv._errors import RequestError
 from dkv._protocol.results import Item
@@ -13,8 +13,6 @@ from dkv.client._plans import copies
 from dkv.client._procedure import MAX_CALLS_IN_FLIGHT, Procedure
 from dkv.client._results import Deleted, Outcome, Written
 from dkv.client._txn import Compare, Do, transact
-
-T = TypeVar("T")
 
 # Queues a call, and returns its encoded size in bytes.
 BeginCall = Callable[[CallSpec[Any], DoneCallback], int]
@@ -39,7 +37,7 @@ class _UnreadError:
             warnings.warn(self._message, RuntimeWarning, stacklevel=2)
 
 
-class PendingResult(Generic[T]):
+class PendingResult[T]:
     """The future result of one call in a `Pipeline`."""
 
     def __init__(self, request: CallSpec[T], run: RunUntil) -> None:
@@ -231,7 +229,7 @@ class Pipeline:
         self.wait()
         return [pending._read_error() or pending.result() for pending in self._results]
 
-    def _start(self, request: CallSpec[T], timeout: float | None) -> PendingResult[T]:
+    def _start[T](self, request: CallSpec[T], timeout: float | None) -> PendingResult[T]:
         if timeout is not None:
             request = request.with_timeout(timeout)
         pending = PendingResult(request, self._run)
@@ -249,7 +247,7 @@ class Pipeline:
             self._send(MAX_CALLS_IN_FLIGHT)
         return pending
 
-    def _fail(self, request: CallSpec[T], error: RequestError) -> PendingResult[T]:
+    def _fail[T](self, request: CallSpec[T], error: RequestError) -> PendingResult[T]:
         """Add a call that has failed before it could be sent."""
         pending = PendingResult(request, self._run)
         pending._complete(None, error)

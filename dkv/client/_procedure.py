@@ -6,18 +6,17 @@ A `KeyboardInterrupt` during a call is raised at that `yield`.
 """
 
 from collections.abc import Generator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from dkv._errors import RequestError
 from dkv.client._engine.calls import CallSpec
 
-T = TypeVar("T")
-Procedure = Generator[Sequence[CallSpec[Any]], Sequence[Any], T]
+type Procedure[T] = Generator[Sequence[CallSpec[Any]], Sequence[Any], T]
 # Stay well below a node's limit of 32,768 concurrent requests from all clients.
 MAX_CALLS_IN_FLIGHT = 4_096
 
 
-def call_all(requests: Sequence[CallSpec[T]]) -> Procedure[Sequence[T]]:
+def call_all[T](requests: Sequence[CallSpec[T]]) -> Procedure[Sequence[T]]:
     """Make several calls at once, and return their results, or raise the first one's error."""
     results: list[T] = []
     for start in range(0, len(requests), MAX_CALLS_IN_FLIGHT):
@@ -28,7 +27,7 @@ def call_all(requests: Sequence[CallSpec[T]]) -> Procedure[Sequence[T]]:
     return results
 
 
-def call(request: CallSpec[T]) -> Procedure[T]:
+def call[T](request: CallSpec[T]) -> Procedure[T]:
     """Make one call, and return its result."""
     (result,) = yield from call_all([request])
     return result

@@ -9,14 +9,12 @@ All results follow the same rules, which docs/python.md promises:
 
 import json
 from collections.abc import AsyncIterator, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Self
 
 from msgspec import Struct
 
 from dkv._protocol.results import Item
 from dkv._text.missing_attribute import MissingAttribute
-
-T = TypeVar("T")
 
 _STORE_REVISION_ADVICE = "use `store_revision`, or for `expected`, the key's `mod_revision`"
 _RESUME_ADVICE = "to resume a watch, pass it `cursor=watch.cursor`"
@@ -355,7 +353,7 @@ def to_event(
     )
 
 
-class LazyResults(Iterator[T]):
+class LazyResults[T](Iterator[T]):
     """An iterator that makes its requests only when it is read, and so has no truth value."""
 
     def __init__(self, results: Iterator[T]) -> None:
@@ -374,7 +372,7 @@ class LazyResults(Iterator[T]):
         )
 
 
-class AsyncLazyResults(AsyncIterator[T]):
+class AsyncLazyResults[T](AsyncIterator[T]):
     """The asynchronous version of `LazyResults`."""
 
     def __init__(self, results: AsyncIterator[T]) -> None:

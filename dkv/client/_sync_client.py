@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from copy import copy
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from dkv._compat.forks import notice_fork
 from dkv._errors import RequestError
@@ -34,8 +34,6 @@ from dkv.client._tracing import TRACING_API, active_spans
 
 if TYPE_CHECKING:
     from dkv.client._blocking.background_thread import BackgroundRunner
-
-T = TypeVar("T")
 
 
 class Client(SyncMethods):
@@ -336,7 +334,7 @@ class Client(SyncMethods):
         background.kv.consistency = self.consistency
         return background
 
-    def _call(self, request: CallSpec[T], timeout: float | None = None) -> T:
+    def _call[T](self, request: CallSpec[T], timeout: float | None = None) -> T:
         if timeout is not None:
             request = request.with_timeout(timeout)
         if TRACING_API in sys.modules and (spans := active_spans()):
@@ -355,7 +353,7 @@ class Client(SyncMethods):
     def _send_early(self, request: CallSpec[Any]) -> AbstractContextManager[EarlyRead]:
         return self._driver.send_early(request, self.timeout)
 
-    def _call_batch(
+    def _call_batch[T](
         self, requests: Sequence[CallSpec[T]], timeout: float | None
     ) -> Sequence[T | RequestError]:
         if timeout is not None:
@@ -371,7 +369,7 @@ class Client(SyncMethods):
         return driver.begin(request, self.timeout, done)
 
 
-def _parse(request: CallSpec[T], outcome: CallResult | RequestError) -> T | RequestError:
+def _parse[T](request: CallSpec[T], outcome: CallResult | RequestError) -> T | RequestError:
     try:
         return outcome if isinstance(outcome, RequestError) else request.parse(outcome)
     except RequestError as error:

@@ -8,14 +8,13 @@ import sys
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import Context, ContextVar
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from dkv._host.clock import monotonic_s
 
 if TYPE_CHECKING:
     from dkv.client._spans import Spans
 
-T = TypeVar("T")
 
 # The hottest paths look for this in `sys.modules` themselves, which saves a function call.
 TRACING_API = "opentelemetry.trace"
@@ -95,7 +94,7 @@ def background_work(*, traced: bool = False) -> Iterator[None]:
             _is_traced.reset(token)
 
 
-async def trace_acquisition(operation: str, name: bytes, acquire: Awaitable[T]) -> T:
+async def trace_acquisition[T](operation: str, name: bytes, acquire: Awaitable[T]) -> T:
     """Await the acquisition of a lock as one span, however many requests it takes."""
     spans = active_spans()
     if spans is None:

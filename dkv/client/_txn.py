@@ -14,7 +14,7 @@ The functions at the end serve the client methods that may need a transaction.
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from random import Random
-from typing import Any, NamedTuple, NoReturn, TypeVar, Unpack
+from typing import Any, NamedTuple, NoReturn, Unpack
 
 from msgspec.structs import replace
 
@@ -36,8 +36,6 @@ from dkv.client._engine.calls import OMITTED, CallSpec, HasId, Key, as_bytes, en
 from dkv.client._engine.grouping import PUTS, UNBATCHED, WRITES, CallResult
 from dkv.client._engine.page_options import PageOptions
 from dkv.client._results import Deleted, Outcome, Page, Response, Written
-
-T = TypeVar("T")
 
 
 class Compare:
@@ -596,7 +594,7 @@ def _parse_deleted(response: CallResult) -> Deleted:
     return Deleted(response.result, response.revision, response.node)
 
 
-def _validate_list(argument: object, element_type: type[T], name: str) -> tuple[T, ...]:
+def _validate_list[T](argument: object, element_type: type[T], name: str) -> tuple[T, ...]:
     """Return an iterable argument as a tuple. Raise `TypeError` if it has the wrong type."""
     if isinstance(argument, Iterable):
         elements = tuple(argument)
@@ -750,6 +748,6 @@ def in_groups(operations: Sequence[ops.Operation | TxnBody]) -> TxnBody:
     return TxnBody(then=tuple(operations))
 
 
-def _groups(parts: Sequence[T]) -> list[tuple[T, ...]]:
+def _groups[T](parts: Sequence[T]) -> list[tuple[T, ...]]:
     starts = range(0, len(parts), MAX_TXN_LIST_LENGTH)
     return [tuple(parts[start : start + MAX_TXN_LIST_LENGTH]) for start in starts]

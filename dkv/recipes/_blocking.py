@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from dkv import lowlevel
 from dkv._compat import timers
@@ -18,8 +18,6 @@ from dkv.client import AsyncClient, Client, DkvError, Rejected
 from dkv.lowlevel import BackgroundRunner
 from dkv.recipes._base import RETRY_DELAY_S, AsyncBackgroundRecipe, logger
 
-T = TypeVar("T")
-InnerT = TypeVar("InnerT", bound=AsyncBackgroundRecipe)
 LogFailure = Callable[[Exception], object]
 # The asynchronous recipe that waits for the function that this thread or greenlet is running.
 calling_recipe: ContextVar[AsyncBackgroundRecipe | None] = ContextVar("recipe", default=None)
@@ -151,7 +149,7 @@ class ThreadRetry:
         self._log = RetryLog(action, partial(lowlevel.current_time, kv), logger.warning)
         self._paused_count = 0
 
-    def attempt(self, start: Callable[..., T], *args: object) -> T | None:
+    def attempt[T](self, start: Callable[..., T], *args: object) -> T | None:
         """Try to start a call.
 
         Args:
@@ -213,7 +211,7 @@ def _as_ordinary_error(error: BaseException) -> Exception:
     return wrapper
 
 
-class BackgroundRecipe(Generic[InnerT]):
+class BackgroundRecipe[InnerT: AsyncBackgroundRecipe]:
     """The blocking version of an `AsyncBackgroundRecipe`.
 
     Args:

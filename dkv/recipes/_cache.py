@@ -44,7 +44,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Self, overload
 
 from dkv import lowlevel
 from dkv._compat.process_identity import ProcessIdentity, current_process
@@ -88,9 +88,6 @@ from dkv.recipes._snapshot import (
     DecodeFailure,
     StateBuilder,
 )
-
-T = TypeVar("T", default=bytes)
-DefaultT = TypeVar("DefaultT")
 
 # Several rounds fit into `stale_after`, so that a leader election does not make the cache stale.
 _ROUNDS_PER_PERIOD = 3
@@ -144,13 +141,13 @@ class _Round:
 
 
 @dataclass(frozen=True)
-class _NumberedSnapshot(Generic[T]):
+class _NumberedSnapshot[T = bytes]:
     change_count: int
     snapshot: CacheSnapshot[T]
 
 
 @dataclass(eq=False, repr=False)
-class _AsyncSnapshots(AsyncIterator[CacheSnapshot[T]]):
+class _AsyncSnapshots[T = bytes](AsyncIterator[CacheSnapshot[T]]):
     """The result of `snapshots`. Unlike a generator, it is not finished by a cancellation."""
 
     _wait_for_next: Callable[[int], Awaitable[_NumberedSnapshot[T] | None]]
@@ -170,7 +167,7 @@ class _AsyncSnapshots(AsyncIterator[CacheSnapshot[T]]):
 
 
 @dataclass(eq=False, repr=False)
-class _Snapshots(Iterator[CacheSnapshot[T]]):
+class _Snapshots[T = bytes](Iterator[CacheSnapshot[T]]):
     """The result of `snapshots`. Unlike a generator, it is not finished by a signal's exception."""
 
     _wait_for_next: Callable[[int], _NumberedSnapshot[T] | None]
@@ -189,7 +186,7 @@ class _Snapshots(Iterator[CacheSnapshot[T]]):
         self._is_closed = True
 
 
-class _LiveMapping(Mapping[str, T]):
+class _LiveMapping[T = bytes](Mapping[str, T]):
     """A mapping that serves each read, including a whole iteration, from one snapshot."""
 
     @abstractmethod
@@ -216,7 +213,7 @@ class _LiveMapping(Mapping[str, T]):
     @overload
     def get(self, key: str) -> T | None: ...
     @overload
-    def get(self, key: str, default: T | DefaultT) -> T | DefaultT: ...
+    def get[DefaultT](self, key: str, default: T | DefaultT) -> T | DefaultT: ...
     def get(self, key: str, default: object = None) -> object:
         """Look up a key. This is the only read that works before the cache has loaded.
 
@@ -248,7 +245,7 @@ class _LiveMapping(Mapping[str, T]):
         return self.snapshot().items()
 
 
-class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
+class AsyncCache[T = bytes](AsyncBackgroundRecipe, _LiveMapping[T]):
     """The asynchronous version of `Cache`, which describes the arguments.
 
     `decode` and the callbacks run in the event loop. The callbacks may be coroutine functions::
@@ -750,7 +747,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         logger.error("%s: `%s` raised %s", self._description, name, describe_error(error))
 
 
-class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
+class Cache[T = bytes](BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
     """A thread-safe, read-only mapping that follows the keys under a prefix.
 
     Starting it loads all keys. Reads never contact the cluster, so they work during an outage::

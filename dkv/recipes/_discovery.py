@@ -1,14 +1,11 @@
 """`Discovery`: a cache of the instances that `Registration` announces."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from dkv.client import AsyncClient, Client
 from dkv.recipes._base import Key, logger, name_prefix, to_text
 from dkv.recipes._cache import AsyncCache, Cache
 from dkv.recipes._snapshot import CacheChange
-
-T = TypeVar("T", default=str)
 
 
 class _InstanceFilter:
@@ -32,7 +29,7 @@ class _InstanceFilter:
         return bool(instance_id) and not is_deeper
 
 
-class AsyncDiscovery(AsyncCache[T]):
+class AsyncDiscovery[T = str](AsyncCache[T]):
     """The asynchronous version of `Discovery`, which describes the arguments.
 
     For example::
@@ -70,7 +67,7 @@ class AsyncDiscovery(AsyncCache[T]):
         return list(self.values())
 
 
-class Discovery(Cache[T]):
+class Discovery[T = str](Cache[T]):
     """The registered instances of a service: a `Cache` that maps instance ids to their values.
 
     During an outage it keeps the last known instances, and `stale` becomes true::

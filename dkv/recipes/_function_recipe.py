@@ -5,7 +5,7 @@ import threading
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from dkv._compat import timers
 from dkv.client import (
@@ -100,10 +100,7 @@ class AsyncFunctionRecipe(AsyncBackgroundRecipe):
                 logger.warning("%s is still waiting for its function to stop", self._description)
 
 
-InnerT = TypeVar("InnerT", bound=AsyncFunctionRecipe)
-
-
-class FunctionRecipe(BackgroundRecipe[InnerT]):
+class FunctionRecipe[InnerT: AsyncFunctionRecipe](BackgroundRecipe[InnerT]):
     """The blocking version of an `AsyncFunctionRecipe`, whose function runs on a thread."""
 
     def __init__(

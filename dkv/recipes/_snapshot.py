@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, ValuesView
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import isqrt
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from dkv._compat.failures import find_exit
 from dkv._errors import DkvError
@@ -24,7 +24,6 @@ from dkv.recipes._base import to_text
 
 _INSTANCE_ID = re.compile(rb"/[0-9a-f]{16}\Z")
 
-T = TypeVar("T")
 REVISION_ADVICE = "use `store_revision`. For `expected`, read the key with the client's `get`"
 _MAX_NAMED_KEYS = 5
 
@@ -41,7 +40,7 @@ class DecodeFailed(DkvError):
     errors: Mapping[str, Exception]
 
 
-class CacheEntry(NamedTuple, Generic[T]):
+class CacheEntry[T](NamedTuple):
     """A stored value, and the result of decoding it."""
 
     encoded: bytes
@@ -49,7 +48,7 @@ class CacheEntry(NamedTuple, Generic[T]):
 
 
 @dataclass(frozen=True, repr=False)
-class CacheTable(Generic[T]):
+class CacheTable[T]:
     """An immutable map of entries, which shares most of its memory with its earlier versions.
 
     An update copies only `recent`, which is merged into a copy of `base` when it exceeds the square
@@ -101,7 +100,7 @@ class CacheTable(Generic[T]):
         return draft.changes
 
 
-class CacheSnapshot(Mapping[str, T]):
+class CacheSnapshot[T](Mapping[str, T]):
     """The contents of a cache at one revision: a mapping that never changes, sorted by key.
 
     Attributes:
@@ -135,7 +134,7 @@ class CacheSnapshot(Mapping[str, T]):
         return f"<CacheSnapshot of {len(self)} keys at revision {self.store_revision}>"
 
 
-class _SnapshotValues(ValuesView[T]):
+class _SnapshotValues[T](ValuesView[T]):
     """A view that does not sort and look up the keys again for each iteration."""
 
     def __init__(self, snapshot: CacheSnapshot[T], table: CacheTable[T]) -> None:
@@ -147,7 +146,7 @@ class _SnapshotValues(ValuesView[T]):
 
 
 @dataclass(frozen=True)
-class CacheChange(Generic[T]):
+class CacheChange[T]:
     """The effect of one or more whole revisions on a cache.
 
     Attributes:
@@ -170,7 +169,7 @@ class CacheChange(Generic[T]):
 
 
 @dataclass(frozen=True)
-class CacheState(Generic[T]):
+class CacheState[T]:
     """What a cache knows at one revision.
 
     Attributes:
@@ -232,7 +231,7 @@ class DecodeFailure(NamedTuple):
     is_internal: bool
 
 
-class _Draft(Generic[T]):
+class _Draft[T]:
     """The pending changes of a table. A change that restores the table's value is dropped."""
 
     def __init__(self, table: CacheTable[T]) -> None:
@@ -257,7 +256,7 @@ class _Draft(Generic[T]):
         return self.table.updated(self.changes) if self.changes else self.table
 
 
-class StateBuilder(Generic[T]):
+class StateBuilder[T]:
     """Builds the state that follows from a batch of watch events.
 
     Args:

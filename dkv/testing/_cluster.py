@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from itertools import chain
-from typing import Any, Self, TypedDict, TypeVar, Unpack
+from typing import Any, Self, TypedDict, Unpack
 
 import zmq
 
@@ -34,7 +34,6 @@ from dkv.testing._certificates import build_grants
 from dkv.testing._node import MemoryNode, ReplyFrame
 from dkv_actors.core.messages.messages import FromClient
 
-AnyClient = TypeVar("AnyClient", Client, AsyncClient)
 # The longest that the server thread sleeps. Methods such as `advance` can queue replies without
 # waking that thread, so it must check for them regularly.
 _POLL_MS = 5
@@ -317,7 +316,9 @@ class MemoryCluster:
             if isinstance(client, Client):
                 client.close()
 
-    def _connect(self, client_type: type[AnyClient], options: ClientOptions) -> AnyClient:
+    def _connect[AnyClient: (Client, AsyncClient)](
+        self, client_type: type[AnyClient], options: ClientOptions
+    ) -> AnyClient:
         if self._is_closed:
             raise Misconfigured("this MemoryCluster is closed; create a new one")
         client_options: dict[str, Any] = {**options}

@@ -1,13 +1,13 @@
 """Select changes by key, author, kind and time, in a cluster's history or in a backup."""
 
 from enum import StrEnum
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from dkv.client import Event
     from dkv_actors.core.kv.version import Version
 
-Change: TypeAlias = "Event | Version"
+type Change = Event | Version
 
 
 class EventKind(StrEnum):

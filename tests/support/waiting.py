@@ -6,15 +6,12 @@ The timeout only stops a test that would otherwise hang. It is not a performance
 import asyncio
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 WAIT_TIMEOUT_S = 20.0
 _POLL_INTERVAL_S = 0.02
 
-T = TypeVar("T")
 
-
-def wait_until(
+def wait_until[T](
     condition: Callable[[], T | None],
     description: str,
     *,
@@ -42,7 +39,7 @@ def wait_until(
     return result
 
 
-async def async_wait_until(
+async def async_wait_until[T](
     condition: Callable[[], T | None], description: str, *, timeout_s: float = WAIT_TIMEOUT_S
 ) -> T:
     """Like `wait_until`, but let other asyncio tasks run between the checks."""

@@ -12,12 +12,9 @@ import math
 from collections import deque
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush, heapreplace
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec import Struct
-
-T = TypeVar("T")
-K = TypeVar("K")
 
 # The total cost of urgent items that may be served while the same user's regular items wait. Beyond
 # that, the two kinds split the user's share equally. Strict priority would let one client starve
@@ -32,13 +29,13 @@ class Flow(NamedTuple):
     is_urgent: bool
 
 
-class _HeapEntry(Struct, Generic[K], order=True):
+class _HeapEntry[K](Struct, order=True):
     finish_time: int
     key: K
     expected_cost: int
 
 
-class _Schedule(Generic[K]):
+class _Schedule[K]:
     """Orders competitors, either users or flows, so that each is served an equal cost.
 
     The schedule has a virtual clock, which advances by the cost of each item served. With N
@@ -104,13 +101,13 @@ class _User:
         return self.regular
 
 
-class _QueueEntry(Struct, Generic[T]):
+class _QueueEntry[T](Struct):
     item: T
     user_name: str
     expected_cost: int
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T]:
     """A queue that is fair between users, and between the connections of each user.
 
     Args:

@@ -1,6 +1,6 @@
 """Track the requests that are in flight at the gateway, and when to retry them."""
 
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from msgspec import Struct
 
@@ -18,15 +18,13 @@ from dkv_actors.gateway.requests import DedupKey, PendingRequest, PendingWrite
 RECHECK_INTERVAL_US = 50 * MS
 TRANSIENT_CODES = frozenset((Code.NO_LEADER, Code.NOT_LEADER))
 
-RequestT = TypeVar("RequestT", bound=PendingRequest)
-
 
 def parse_leader_code(number: int) -> Code:
     """Convert a leader's error code. An unknown code from a newer release becomes NO_LEADER."""
     return Code(number) if number in RULES else Code.NO_LEADER
 
 
-class BatchOwner(Protocol[RequestT]):
+class BatchOwner[RequestT: PendingRequest](Protocol):
     """The gateway component that is responsible for a batch."""
 
     def retry(self, number: int, batch: PendingBatch[RequestT], requests: list[RequestT]) -> None:
@@ -36,7 +34,7 @@ class BatchOwner(Protocol[RequestT]):
         """Handle a batch that the consensus actor has rejected. It is no longer registered."""
 
 
-class PendingBatch(Struct, Generic[RequestT], eq=False):
+class PendingBatch[RequestT: PendingRequest](Struct, eq=False):
     """Requests that were sent to the consensus actor together, or that await a retry together.
 
     Attributes:
@@ -128,7 +126,7 @@ class RequestTracker:
         self.last_batch_number += 1
         return self.last_batch_number
 
-    def add_batch(
+    def add_batch[RequestT: PendingRequest](
         self, owner: BatchOwner[RequestT], requests: list[RequestT], retry_us: int
     ) -> int:
         """Register a batch to be retried at `retry_us`, and return its number."""
@@ -138,7 +136,7 @@ class RequestTracker:
         self.schedule(batch, retry_us)
         return number
 
-    def add_sent_batch(
+    def add_sent_batch[RequestT: PendingRequest](
         self, owner: BatchOwner[RequestT], requests: list[RequestT], now_us: int
     ) -> int:
         """Register a batch that is sent now, and return its number. No timer repeats it."""
@@ -171,7 +169,7 @@ class RequestTracker:
                 result.append(request)
         return result
 
-    def pop_batch(
+    def pop_batch[RequestT: PendingRequest](
         self, number: int, owner: BatchOwner[RequestT] | None = None
     ) -> PendingBatch[RequestT] | None:
         """Unregister and return a batch, or None if it is unknown or does not belong to `owner`.

@@ -29,7 +29,7 @@ from dkv_actors.gateway.admission import STALE_LEVEL_MESSAGE, Admission, Rejecte
 from dkv_actors.gateway.audit import AuditLog
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.error_messages import explain_write_error
-from dkv_actors.gateway.pending import RequestT, RequestTracker
+from dkv_actors.gateway.pending import RequestTracker
 from dkv_actors.gateway.request_stats import RequestStats
 from dkv_actors.gateway.requests import (
     PendingOperation,
@@ -252,7 +252,7 @@ class ReplySender:
                 "unknown",
             )
 
-    def fail_expired(self, requests: list[RequestT]) -> list[RequestT]:
+    def fail_expired[RequestT: PendingRequest](self, requests: list[RequestT]) -> list[RequestT]:
         """Fail the requests whose deadline has passed, and return those that are still open."""
         now_us = self._context.now.us
         open_requests = []

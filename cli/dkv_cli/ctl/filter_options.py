@@ -2,17 +2,15 @@
 
 from collections.abc import Callable
 from functools import reduce
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from dkv_cli.time_types import Time
 from dkv_services.change_filter import ChangeFilter, EventKind
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
-
-def change_filter_options(time: Time) -> Callable[[Command], Command]:
+def change_filter_options[Command: Callable[..., Any]](time: Time) -> Callable[[Command], Command]:
     """Return a decorator that adds an option for each field of `ChangeFilter` but `prefix`."""
     options = [
         click.option("--author", metavar="NAME", help="Show only the changes by this client."),

@@ -13,7 +13,6 @@ from _thread import RLock
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Generic, TypeVar, TypeVarTuple
 
 from dkv._compat.forks import keep_for_parent, notice_fork, register_fork_handler
 from dkv._compat.gevent import (
@@ -36,8 +35,6 @@ from dkv.client._engine.connections import open_pipe
 from dkv.client._engine.core import closed_error
 from dkv.client._tracing import copy_trace_context
 
-T = TypeVar("T")
-Args = TypeVarTuple("Args")
 # After Ctrl-C, the caller still waits this long for a cleanup, such as releasing a lock. Otherwise
 # the program could exit before the background thread has sent the request.
 _CLEANUP_GRACE_S = 0.25
@@ -78,7 +75,7 @@ class BackgroundRunner:
         self._mutex = RLock()
         self._thread = None
 
-    def run(self, work: Callable[[*Args], Awaitable[T]], *args: *Args) -> T:
+    def run[T, *Args](self, work: Callable[[*Args], Awaitable[T]], *args: *Args) -> T:
         """Run a coroutine function and return its result.
 
         If the caller is interrupted, this cancels the coroutine and waits for it to clean up.
@@ -253,7 +250,7 @@ class _LoopThread:
             self._callbacks.popleft()()
 
 
-class _Job(Generic[T]):
+class _Job[T]:
     """A coroutine that runs on the background thread while another thread waits for it.
 
     Unlike with `concurrent.futures`, the threads share no lock that an interrupted waiter could

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from datetime import datetime
 from functools import partial
 from random import Random, SystemRandom
-from typing import Any, TypeVar, Unpack
+from typing import Any, Unpack
 
 from msgspec.structs import replace
 
@@ -71,7 +71,6 @@ from dkv.client._results import (
 )
 from dkv.client._txn import Compare, Do
 
-T = TypeVar("T")
 
 _SINGLE_KEY_ADVICE = "For one key, pass single_key=True."
 
@@ -977,7 +976,7 @@ class SyncMethods(ABC):
         """
         return self._call(txn.execute(op), timeout)
 
-    def _read_pages(
+    def _read_pages[T](
         self, first: CallSpec[T], follow: Callable[[T], CallSpec[T] | None], timeout: float | None
     ) -> Generator[T]:
         """Yield the pages of a result that does not change, and let the node read one ahead.
@@ -1003,7 +1002,7 @@ class SyncMethods(ABC):
         """Send a read that the block is going to need. Only subclasses can do so."""
         return nullcontext()
 
-    def _paginate(
+    def _paginate[T](
         self, build_call: Callable[[bytes], CallSpec[RowPage[T]]], timeout: float | None
     ) -> Iterator[T]:
         """Yield the rows of all pages of a result. `build_call` takes a page token."""
@@ -1016,7 +1015,7 @@ class SyncMethods(ABC):
                 return
             token = page.token
 
-    def _run(self, procedure: Procedure[T], timeout: float | None) -> T:
+    def _run[T](self, procedure: Procedure[T], timeout: float | None) -> T:
         """Make the calls that a procedure asks for, and return its result."""
         try:
             requests = next(procedure)
@@ -1032,20 +1031,20 @@ class SyncMethods(ABC):
             result: T = stop.value
             return result
 
-    def _call_batch(
+    def _call_batch[T](
         self, requests: Sequence[CallSpec[T]], timeout: float | None
     ) -> Sequence[T | RequestError]:
         """Return the results or errors of several calls. Subclasses batch them into a message."""
         return [self._try_call(request, timeout) for request in requests]
 
-    def _try_call(self, request: CallSpec[T], timeout: float | None) -> T | RequestError:
+    def _try_call[T](self, request: CallSpec[T], timeout: float | None) -> T | RequestError:
         try:
             return self._call(request, timeout)
         except RequestError as error:
             return error
 
     @abstractmethod
-    def _call(self, request: CallSpec[T], timeout: float | None = None) -> T:
+    def _call[T](self, request: CallSpec[T], timeout: float | None = None) -> T:
         """Make one call, and return its result."""
 
 

@@ -6,7 +6,7 @@ Each class delegates to its asynchronous counterpart on the client's background 
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from dkv._compat.gevent import LossEvent, callback_starter
 from dkv._errors import DkvError
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from dkv.client._blocking.background_thread import BackgroundRunner
     from dkv.client._lease import AsyncLease
     from dkv.client._watch import AsyncWatch
-
-T = TypeVar("T")
 
 
 class Watch:
@@ -82,7 +80,7 @@ class Watch:
         """
         return self._take(self._inner._pop_all, timeout)
 
-    def _take(self, pop: Callable[[], T], timeout: float | None) -> T:
+    def _take[T](self, pop: Callable[[], T], timeout: float | None) -> T:
         # Events are taken on this thread, so that an interruption cannot lose them. Another thread
         # may take them first, which must not look like the end of the watch.
         while not (events := pop()):

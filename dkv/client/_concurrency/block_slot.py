@@ -1,15 +1,12 @@
 """Carry a permit from a lock's `__enter__` to its `__exit__`."""
 
 import threading
-from typing import Generic, TypeVar
 
 from dkv._compat.process_identity import ProcessIdentity, current_process
 from dkv._errors import Code, Invalid
 
-PermitT = TypeVar("PermitT")
 
-
-class Block(Generic[PermitT]):
+class Block[PermitT]:
     """One `with` statement. Its permit is None while it waits."""
 
     def __init__(self) -> None:
@@ -17,7 +14,7 @@ class Block(Generic[PermitT]):
         self.thread = threading.current_thread()
 
 
-class BlockSlot(Generic[PermitT]):
+class BlockSlot[PermitT]:
     """The one `with` block that a lock object is serving in this process.
 
     Python does not tell `__exit__` which block is ending. If blocks could overlap, one might

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from enum import Enum
 from functools import partial
 from numbers import Real
-from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import Struct
 from msgspec.structs import astuple, replace
@@ -53,7 +53,6 @@ from dkv.client._results import (
 
 Key = str | bytes
 Prefixes = Key | Iterable[Key]
-T = TypeVar("T")
 
 LINEARIZABLE = "linearizable"
 SERIALIZABLE = "serializable"
@@ -75,14 +74,14 @@ class ListOptions(PageOptions, total=False):
     consistency: str | None
 
 
-class RowPage(NamedTuple, Generic[T]):
+class RowPage[T](NamedTuple):
     """One page of a paginated result, and the token for the next page (empty on the last page)."""
 
     rows: list[T]
     token: bytes
 
 
-class CallSpec(Struct, Generic[T], frozen=True):
+class CallSpec[T](Struct, frozen=True):
     """An operation to send, and how to parse its result.
 
     Attributes:
@@ -131,7 +130,7 @@ def encode(op: ops.Operation, last_field: str | None = None) -> RawOp:
     return (op.kind.name, *arguments)
 
 
-def nullable(value: T | None) -> T:
+def nullable[T](value: T | None) -> T:
     """Allow None for an operation's argument. It is sent as nil, which selects the default."""
     return value  # type: ignore[return-value]
 

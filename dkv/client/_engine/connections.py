@@ -9,7 +9,6 @@ import os
 import warnings
 import weakref
 from collections.abc import Callable
-from typing import TypeVar
 
 import zmq
 from zmq.utils import z85
@@ -24,8 +23,6 @@ from dkv._security.errors import CertificateError
 from dkv.client._config.credentials import CredentialFiles, CurveKeys
 from dkv.client._engine.node_socket import NodeSocket
 from dkv.client._engine.socket_factory import SocketFactory
-
-T = TypeVar("T")
 
 _DESCRIPTORS_PER_CONTEXT = 8
 _DESCRIPTORS_PER_CONNECTION = 4
@@ -156,7 +153,7 @@ def describe_socket_error(error: zmq.ZMQError) -> str:
     )
 
 
-def open_pipe(create: Callable[[], T]) -> T:
+def open_pipe[T](create: Callable[[], T]) -> T:
     """Return the pipe that `create` opens.
 
     Raises:

@@ -6,7 +6,7 @@ Each class delegates to its asynchronous counterpart on the client's background 
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Protocol, Self
 
 from dkv._compat.gevent import LossEvent, callback_starter
 from dkv._protocol.results import Item
@@ -21,14 +21,11 @@ if TYPE_CHECKING:
     from dkv.client._locks.lock_permit import AsyncLeaderPermit
     from dkv.client._locks.permit import AsyncBaseLock, AsyncPermit
 
-T = TypeVar("T")
-PermitT = TypeVar("PermitT", bound="Permit")
-
 
 class _Runner(Protocol):
     """The part of a `BackgroundRunner` that locks use. That class depends on this package."""
 
-    def run(self, work: Callable[[], Awaitable[T]]) -> T: ...
+    def run[T](self, work: Callable[[], Awaitable[T]]) -> T: ...
 
     def run_cleanup(self, work: Callable[[], Awaitable[None]]) -> None: ...
 
@@ -120,7 +117,7 @@ class LeaderPermit(Permit):
         self._background.run(partial(self._inner.proclaim, value, timeout=timeout))
 
 
-def _acquire(
+def _acquire[PermitT: Permit](
     background: _Runner,
     kind: type[PermitT],
     acquire_inner: Callable[[], Awaitable[AsyncPermit | None]],

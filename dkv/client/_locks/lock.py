@@ -6,7 +6,6 @@
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from typing import TypeVar
 
 from dkv._compat import timers
 from dkv._errors import Code, DkvError, Invalid, LeaseLost, Unavailable, Uncertain
@@ -22,8 +21,6 @@ from dkv.client._locks.queue import LockQueue
 from dkv.client._results import Event
 from dkv.client._tracing import trace_acquisition
 from dkv.client._watch import RETRY_DELAY_S, AsyncWatch
-
-PermitT = TypeVar("PermitT", bound=LockPermit)
 
 # How long requests may continue after the lock's timeout. Even a very short timeout thus acquires a
 # free lock, also during a failover.
@@ -42,7 +39,9 @@ class _Acquirer:
         self._has_reached_cluster = False
         self._retry_log = spec.driver.create_retry_log(f"acquire {spec.description}")
 
-    async def acquire(self, kind: type[PermitT], value: Key, seconds: float) -> PermitT | None:
+    async def acquire[PermitT: LockPermit](
+        self, kind: type[PermitT], value: Key, seconds: float
+    ) -> PermitT | None:
         """Return a new permit whose key has this value, or None after `seconds`."""
         spec = self._spec
         clock = spec.driver.clock

@@ -9,7 +9,7 @@ import math
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -55,7 +55,6 @@ from dkv.recipes._scheduled_task.schedule import parse_schedule
 from dkv.recipes._scheduled_task.slots import SlotPlace, Slots
 from dkv.recipes._scheduled_task.task_log import TaskLog
 
-T = TypeVar("T")
 # A recorded due time only rises, so one that is far ahead would stop all replicas until then.
 _MAX_CLOCK_LEAD = timedelta(seconds=60)
 # A full store still admits a lock, so each try adds to its history before the claim is rejected.
@@ -298,7 +297,7 @@ class AsyncScheduledTask(AsyncDrainingRecipe, AsyncFunctionRecipe):
         slot = self._slots.failing if record.latest_failure else self._slots.healthy
         self._place = await self._wait_in_slot(slot.admit())
 
-    async def _wait_in_slot(self, waiting: Awaitable[T]) -> T:
+    async def _wait_in_slot[T](self, waiting: Awaitable[T]) -> T:
         asked_at = read_now(self._kv)
         result = await waiting
         self._waited += read_now(self._kv) - asked_at

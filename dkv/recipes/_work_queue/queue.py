@@ -5,7 +5,7 @@ import math
 from collections.abc import Awaitable, Callable
 from datetime import datetime
 from functools import partial
-from typing import TypeVar, overload
+from typing import overload
 
 from dkv._compat import timers
 from dkv.client import AsyncClient, Do, Unavailable
@@ -30,8 +30,6 @@ from dkv.recipes._work_queue.worker.job import AsyncJob
 from dkv.recipes._work_queue.worker.source import JobSource
 from dkv.recipes._work_queue.worker.taker import JobBatch, Taker
 from dkv.recipes._work_queue.worker.worker import AsyncWorker
-
-_QueueT = TypeVar("_QueueT")
 
 
 class AsyncWorkQueue(AsyncQueueAdmin):
@@ -247,7 +245,7 @@ class AsyncWorkQueue(AsyncQueueAdmin):
             [self], handler, concurrency=concurrency, shutdown_timeout=shutdown_timeout
         )
 
-    def _open_dead_letters(self, open_queue: Callable[..., _QueueT]) -> _QueueT:
+    def _open_dead_letters[QueueT](self, open_queue: Callable[..., QueueT]) -> QueueT:
         return open_queue(
             self._policy.dead_letter_queue.name,
             ttl=self._ttl,

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from os.path import isfile
 from pathlib import Path
 from types import ModuleType
-from typing import IO, Any, Self, TypeVar
+from typing import IO, Any, Self
 
 from dkv._errors import Misconfigured
 from dkv._extras import require_backup_extra
@@ -35,8 +35,6 @@ _UNSUPPORTED_KEYS = {
     "ssh-(rsa|ed25519) |-----BEGIN OPENSSH": "SSH keys",
     "-----BEGIN AGE ENCRYPTED": "key files with a passphrase",
 }
-
-T = TypeVar("T")
 
 
 class DecryptionError(BackupError):
@@ -131,7 +129,7 @@ def read_identities(path: Path) -> tuple[AgeIdentity, ...]:
     return _read_key_file(path, AgeIdentity.parse, "AGE-SECRET-KEY-", advice)
 
 
-def _read_key_file(
+def _read_key_file[T](
     path: Path, parse: Callable[[str], T], key_start: str, advice: str
 ) -> tuple[T, ...]:
     _pyrage()  # A missing package is not the fault of a line in the file.

@@ -7,15 +7,12 @@ server from a wrong address. So they are kept short, and the long wait is here.
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from dkv_services.backup.object_store import StorageBusyError, StorageUnreachableError
 
 MAX_OUTAGE_S = 180
 _MAX_PAUSE_S = 8
 _NOTICE_INTERVAL_S = 30
-
-T = TypeVar("T")
 
 
 class OutageWaiter:
@@ -33,7 +30,7 @@ class OutageWaiter:
         self._thread = threading.current_thread()
         self._has_reached_server = False
 
-    def persist(self, attempt: Callable[[], Iterator[T]]) -> Iterator[T]:
+    def persist[T](self, attempt: Callable[[], Iterator[T]]) -> Iterator[T]:
         """Yield the items of `attempt`, which is called again after a temporary failure.
 
         Each call must continue after the items of the earlier ones. One that has yielded any is

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, pairwise
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dkv._unix_time import format_timestamp_ms
 from dkv_actors.core.kv.version import Version
@@ -13,7 +13,6 @@ from dkv_services.backup.forks import FORK_PROBLEM, describe_branches
 from dkv_services.backup.object_store import StorageError
 from dkv_services.backup.repository import IdentityError, ObjectError, Repository
 
-_Result = TypeVar("_Result")
 _MAX_CANDIDATES = 8
 
 
@@ -127,13 +126,13 @@ def _describe_timeline(timeline: Timeline) -> str:
     )
 
 
-def read_point(
+def read_point[Result](
     repository: Repository,
     timeline: Timeline,
     target: RestoreTarget,
-    read: Callable[[RestorePlan], _Result],
+    read: Callable[[RestorePlan], Result],
     warn: Callable[[str], None],
-) -> _Result:
+) -> Result:
     """Plan a restore and read it, working around unreadable objects if others reach the target.
 
     Args:

@@ -8,7 +8,7 @@ import asyncio
 import heapq
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from dkv._protocol.ranges import ALL_KEYS, KeyRange
 from dkv._text.escaping import printable
@@ -34,10 +34,8 @@ _POLL_INTERVAL_S = 1.0
 # A node logs each denial, so what cannot be read is tried again only after this many polls.
 _POLLS_AFTER_DENIAL = 60
 
-RowT = TypeVar("RowT", QueueRow, ScheduleRow)
 
-
-class _PolledRecipe(Generic[RowT]):
+class _PolledRecipe[RowT: (QueueRow, ScheduleRow)]:
     """What is known about a queue or a schedule.
 
     Attributes:
@@ -125,7 +123,9 @@ class JobPoller:
             for name in found.schedules:
                 self._schedules.setdefault(name, _PolledRecipe())
 
-    def _select_due(self, entries: dict[bytes, _PolledRecipe[RowT]], count: int) -> list[bytes]:
+    def _select_due[RowT: (QueueRow, ScheduleRow)](
+        self, entries: dict[bytes, _PolledRecipe[RowT]], count: int
+    ) -> list[bytes]:
         due = (name for name, entry in entries.items() if entry.due_poll <= self._poll_count)
         return heapq.nsmallest(count, due, key=lambda name: entries[name].due_poll)
 
@@ -179,7 +179,9 @@ class JobPoller:
             if status.outcome == "missing":
                 del self._schedules[name]
 
-    def _record_refusal(self, name: bytes, entry: _PolledRecipe[RowT], error: RequestError) -> None:
+    def _record_refusal[RowT: (QueueRow, ScheduleRow)](
+        self, name: bytes, entry: _PolledRecipe[RowT], error: RequestError
+    ) -> None:
         if isinstance(error, Denied) and not self._is_restricted:
             raise error
         entry.due_poll = self._poll_count + _POLLS_AFTER_DENIAL
@@ -203,7 +205,9 @@ class JobPoller:
         }
 
 
-def _sort_rows(entries: Iterable[tuple[bytes, _PolledRecipe[RowT]]]) -> list[RowT]:
+def _sort_rows[RowT: (QueueRow, ScheduleRow)](
+    entries: Iterable[tuple[bytes, _PolledRecipe[RowT]]],
+) -> list[RowT]:
     """Return the rows with problems, the paused ones, and the others, each group by name."""
     rows = {name: entry.row for name, entry in entries if entry.row}
     order = sorted((not row["problems"], not row.get("pause"), name) for name, row in rows.items())

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import aclosing, nullcontext, suppress
 from dataclasses import dataclass, field
 from time import monotonic
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from google.protobuf.message import Message
 
@@ -60,8 +60,6 @@ from dkv_services.etcd.scheduler import TASK_OWNER
 from dkv_services.etcd.transport.connection import CallMemory, EtcdConnection, EtcdConnections
 from dkv_services.etcd.transport.response_body import ResponseBody
 from dkv_services.etcd.watch_order import WatchBacklog
-
-T = TypeVar("T")
 
 _LEADER_CHECK_INTERVAL_S = 0.5
 _EXPIRY_CHECK_INTERVAL_S = 10
@@ -516,7 +514,7 @@ class Dispatcher:
             await asyncio.sleep(0.01)
 
 
-def _pause_if_unauthenticated(connection: EtcdConnection, work: Awaitable[T]) -> Awaitable[T]:
+def _pause_if_unauthenticated[T](connection: EtcdConnection, work: Awaitable[T]) -> Awaitable[T]:
     """Suspend parsing on an unauthenticated connection while `work` is awaited.
 
     This limits the connection to a few concurrent calls, and leaves request bodies in the socket
@@ -525,7 +523,7 @@ def _pause_if_unauthenticated(connection: EtcdConnection, work: Awaitable[T]) ->
     return work if connection.account.budget.is_authenticated else _pause_input(connection, work)
 
 
-async def _pause_input(connection: EtcdConnection, work: Awaitable[T]) -> T:
+async def _pause_input[T](connection: EtcdConnection, work: Awaitable[T]) -> T:
     connection.suspend_input()
     try:
         return await work

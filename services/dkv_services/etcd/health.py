@@ -11,7 +11,6 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from dkv._host.child_start import HEARTBEAT, HEARTBEAT_S
 from dkv._protocol import ops
@@ -31,9 +30,6 @@ from dkv_actors.runtime.etcd_port.probes import (
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.scheduler import create_shared_task
 
-T = TypeVar("T")
-
-
 _READINESS_CHECKS = (DATA_CORRUPTION, SERIALIZABLE_READ, LINEARIZABLE_READ)
 _CHECKS_BY_PATH = {
     "/livez": (SERIALIZABLE_READ,),
@@ -44,7 +40,7 @@ _CHECKS_BY_PATH = {
 PROBE_PATHS = ("/health", *_CHECKS_BY_PATH)
 
 
-class SharedCheck(Generic[T]):
+class SharedCheck[T]:
     """Runs a check on demand, never concurrently, and caches its result."""
 
     def __init__(self, check: Callable[[], Awaitable[T]]) -> None:

@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import TypeVar, cast
+from typing import cast
 
 from dkv._limits import SECOND
 from dkv._protocol import ops
@@ -16,8 +16,6 @@ from dkv_services.etcd.port_client import PortClient
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import METHODS
 from dkv_services.etcd.settings import PortSettings
-
-T = TypeVar("T")
 
 _POLL_INTERVAL_S = 0.2
 # Longer than a typical election, so that health checks do not notice most failovers.
@@ -93,7 +91,7 @@ class NodeView:
         """The node's limit on the size of a request. JSON may be 1.5 times as large."""
         return self.cluster_info.limits["request_bytes_max"]
 
-    def singleton(self, factory: Callable[[NodeView], T]) -> T:
+    def singleton[T](self, factory: Callable[[NodeView], T]) -> T:
         """Return the port-wide instance of a class, creating it on first use."""
         if factory not in self._singletons:
             self._singletons[factory] = factory(self)

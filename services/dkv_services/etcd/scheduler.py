@@ -25,11 +25,9 @@ from contextvars import Context, ContextVar
 from heapq import heapify, heappop, heappush
 from itertools import count
 from time import perf_counter
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from msgspec import Struct
-
-T = TypeVar("T")
 
 # A new connection counts as logging in until its input has been parsed this many times. That is
 # enough for a TLS handshake, the HTTP/2 settings and one small request.
@@ -76,7 +74,7 @@ class Source(Protocol):
 TASK_OWNER: ContextVar[Owner] = ContextVar("owner")
 
 
-def create_shared_task(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def create_shared_task[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a task that serves all users, and therefore bypasses their queues."""
     return asyncio.create_task(work, context=Context())
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
-from typing import Generic, Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
@@ -46,7 +46,6 @@ _SEARCH_STEPS = 4
 _CONCURRENT_CHECKS = 64
 
 PrefixProblem = Literal["unreachable", "denied", "missing"]
-HealthT = TypeVar("HealthT", QueueHealth, ScheduleHealth)
 
 
 class Limits(NamedTuple):
@@ -119,7 +118,7 @@ class _Prefix:
                 break
 
 
-class _Names(Generic[HealthT]):
+class _Names[HealthT: (QueueHealth, ScheduleHealth)]:
     """The known names of one kind.
 
     Args:

@@ -9,7 +9,7 @@ p, and otherwise None.
 
 from collections.abc import Callable
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 
@@ -24,7 +24,6 @@ from tests.support.model.permissions import AccessControlledStore, Identity
 from tests.support.protocol.access import grant_op
 from tests.support.protocol.outcome import Outcome
 
-T = TypeVar("T")
 FAR_FUTURE_S = 2**33  # A certificate expiry time that no simulation reaches.
 # Without their trailing slash, the prefixes cover adjacent key ranges.
 _STEMS = [prefix[:-1] for prefix in PREFIXES]
@@ -186,7 +185,7 @@ class RequestGenerator(TxnGenerator):
         return bytes(msgpack.packb((self._item().key, token[8:], version_id, rng.random() < 0.5)))
 
     # -- Overrides of `TxnGenerator` that prefer permitted keys ------------------------------------
-    def _prefer_permitted(self, generate: Callable[[], T], rule: str) -> T:
+    def _prefer_permitted[T](self, generate: Callable[[], T], rule: str) -> T:
         """Generate a key, prefix or range, preferring a writable one, then a readable one.
 
         `rule` names the method of `Rules` that checks the generated value.

@@ -7,12 +7,12 @@ always have the same version.
 import itertools
 import types
 from collections.abc import Iterator
-from typing import Any, get_args, get_type_hints
+from typing import Any, get_args, get_origin, get_type_hints
 
 from dkv._ids import CLUSTER_ID_BYTES
 from dkv_actors.core.messages.codec import encode_frame
 from dkv_actors.core.messages.entries import CHECKSUM_BYTES
-from dkv_actors.core.messages.messages import PEER_MESSAGE_TYPES, Envelope
+from dkv_actors.core.messages.messages import PEER_MESSAGE_TYPES, Array, Envelope, Uint
 
 # The header of each frame, which identifies the cluster, the sender and the receiver.
 ENVELOPE = Envelope(
@@ -46,7 +46,9 @@ def _record(message_type: type) -> dict[str, Any]:
 
 
 def _example_value(hint: Any, numbers: Iterator[int]) -> Any:
-    if hint is int:
+    if get_origin(hint) is Array:
+        hint = tuple[*get_args(hint), ...]
+    if hint is Uint or hint is int:
         return next(numbers)
     if hint is bool:
         return True

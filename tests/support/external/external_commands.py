@@ -2,13 +2,11 @@
 
 import subprocess
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.support.waiting import wait_until
 
 RETRY_TIMEOUT_S = 300
-
-T = TypeVar("T")
 
 
 class MissingPrerequisiteError(Exception):
@@ -32,7 +30,7 @@ def run(*command: str, **options: Any) -> str:
     return stdout.strip()
 
 
-def eventually(attempt: Callable[[], T | None], description: str) -> T:
+def eventually[T](attempt: Callable[[], T | None], description: str) -> T:
     """Like `wait_until` with a long timeout, but also retry if a command or assertion fails."""
     last_error: AssertionError | None = None
 

@@ -4,7 +4,7 @@ Operands are derived from the reference model's state, so that conditions are of
 """
 
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 
@@ -14,8 +14,6 @@ from dkv._protocol.schema import RawOp
 from dkv._protocol.txn import RELATIONS, TARGETS
 from tests.support.model.interpreter import Item
 from tests.support.model.store import ModelStore
-
-T = TypeVar("T")
 
 ROOT = b"app/txn/"
 PREFIXES = [ROOT + name for name in (b"a/", b"b/", b"c/")]
@@ -166,7 +164,7 @@ class TxnGenerator:
             "not_before_ms": self._maybe(rng.choice((1, 2**62))),
         }
 
-    def _maybe(self, value: T, chance: float = 0.1) -> T | None:
+    def _maybe[T](self, value: T, chance: float = 0.1) -> T | None:
         """Return `value` with the given probability, and otherwise None."""
         return value if self._rng.random() < chance else None
 

@@ -7,17 +7,15 @@ the seed still determines the order of all events.
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from greenlet import getcurrent, greenlet
 
 from dkv._errors import DkvError
 from tests.support.simulator.client_process import ClientProcess
 
-T = TypeVar("T")
 
-
-async def run_blocking(function: Callable[[], T]) -> T:
+async def run_blocking[T](function: Callable[[], T]) -> T:
     """Call a function that may use `wait`, and return its result."""
     thread = greenlet(function)
     yielded = thread.switch()
@@ -31,7 +29,7 @@ async def run_blocking(function: Callable[[], T]) -> T:
     return cast(T, yielded)  # The last switch delivers the function's result.
 
 
-def wait(awaitable: Awaitable[T]) -> T:
+def wait[T](awaitable: Awaitable[T]) -> T:
     """Block the function that `run_blocking` has called until the result is ready."""
     task = getcurrent().parent
     assert task is not None, "`wait` was called outside `run_blocking`"
@@ -45,7 +43,7 @@ class SimulatedExecutor(Executor):
     def __init__(self, process: ClientProcess) -> None:
         self._process = process
 
-    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         future: Future[T] = Future()
 
         async def run() -> None:

@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 from random import Random
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from dkv._host.clock import WallClock
 from dkv._limits import INT_MAX, MS, NEVER_US, SECOND
@@ -33,7 +33,6 @@ from tests.support.simulator.uplink import Uplink
 from tests.support.simulator.virtual_loop import VirtualLoop
 from tests.support.simulator.world import EPOCH_MS, World
 
-T = TypeVar("T")
 _RECONNECT_INTERVAL_US = 250 * MS  # How often the client detects closed connections and reconnects.
 
 
@@ -282,10 +281,10 @@ class ClientProcess:
     def __exit__(self, *_error: object) -> None:
         self.kill()
 
-    def start(self, awaitable: Awaitable[T]) -> asyncio.Future[T]:
+    def start[T](self, awaitable: Awaitable[T]) -> asyncio.Future[T]:
         return asyncio.ensure_future(awaitable, loop=self.loop)
 
-    def run(self, awaitable: Awaitable[T], within_us: int = 30 * SECOND) -> T:
+    def run[T](self, awaitable: Awaitable[T], within_us: int = 30 * SECOND) -> T:
         """Run the simulation until a coroutine or task completes, and return its result."""
         task = self.start(awaitable)
         self._world.run_until(task.done, within_us)

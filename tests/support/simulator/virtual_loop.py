@@ -10,12 +10,11 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context
 from itertools import count
-from typing import Any, NamedTuple, TypeVar, TypeVarTuple
+from typing import Any, NamedTuple, TypeVarTuple
 
 from dkv._limits import SECOND
 from tests.support.simulator.network import Network
 
-T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
 # More callbacks than this at one virtual instant indicate a busy loop.
@@ -113,7 +112,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(
+    def create_task[T](
         self, coro: Generator[Any, None, T] | Coroutine[Any, Any, T], **options: Any
     ) -> asyncio.Task[T]:
         task = asyncio.Task(coro, loop=self, **options)

@@ -8,8 +8,6 @@ Each function in `CORRUPTIONS` returns a description, or "" if there was nothing
 The watermark has two slots, each of which holds one record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Any, NamedTuple

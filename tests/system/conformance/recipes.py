@@ -8,16 +8,15 @@ import random
 import time
 from collections.abc import Generator
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 
 from tests.system.conformance.faults import has_fault
 
-T = TypeVar("T")
 Op = tuple[Any, ...]
 JsonObject = dict[str, Any]
-Recipe = Generator[Op | None, Any, T]
+type Recipe[T] = Generator[Op | None, Any, T]
 # The optional features that this client announces to the kit.
 OFFERS = ("txn", "lease", "watch", "lock")
 COMMANDS = (*OFFERS, "held", "release")

@@ -9,7 +9,6 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from typing import TypeVar
 
 import pytest
 
@@ -19,7 +18,6 @@ from tests.support.processes.cluster import Cluster
 
 pytestmark = [pytest.mark.nightly, also_through_proxies]
 
-T = TypeVar("T")
 VALUE = bytes(range(250)) * 4_400  # 1.1 MB, which exceeds nginx's default limit for a request.
 _TTL_S = 600
 _TIMEOUT_S = 300
@@ -49,7 +47,7 @@ def count_intact_values(etcd: GrpcClient, prefix: bytes) -> int:
     )
 
 
-def run_beside_small_calls(
+def run_beside_small_calls[T](
     etcd: GrpcClient, prefix: bytes, large_call: Callable[[int], T], count: int
 ) -> list[T]:
     """Run `count` large calls at once, and return their results.

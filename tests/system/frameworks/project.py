@@ -9,15 +9,12 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
 from tests.support.processes.local import Local
 from tests.support.processes.terminal import DOCS
 from tests.support.waiting import wait_until
-
-T = TypeVar("T")
 
 # The slowest schedule is due once a minute, and the machine may be busy.
 _TIMEOUT_S = 180
@@ -118,6 +115,6 @@ class Project(ExitStack):
         return replica.output
 
 
-def eventually(condition: Callable[[], T | None], description: str) -> T:
+def eventually[T](condition: Callable[[], T | None], description: str) -> T:
     """Wait until `condition` returns a true value, for long enough that a schedule is due."""
     return wait_until(condition, description, timeout_s=_TIMEOUT_S, interval_s=0.1)

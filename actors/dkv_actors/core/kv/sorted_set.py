@@ -14,9 +14,6 @@ import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
-from typing import Generic, TypeVar
-
-T = TypeVar("T", bytes, int)
 
 # A block is split when it exceeds twice this size. Every change copies one block.
 _BLOCK_SIZE = 32
@@ -28,7 +25,7 @@ _unscanned_values = 0
 _collection_count = 0
 
 
-def register_block(block: tuple[T, ...]) -> tuple[T, ...]:
+def register_block[T: (bytes, int)](block: tuple[T, ...]) -> tuple[T, ...]:
     """Count a new tuple toward the next garbage collection, and return the tuple."""
     global _unscanned_values, _collection_count
     _unscanned_values += len(block)
@@ -41,7 +38,7 @@ def register_block(block: tuple[T, ...]) -> tuple[T, ...]:
     return block
 
 
-class SortedSet(Generic[T]):
+class SortedSet[T: (bytes, int)]:
     """A set that supports ordered iteration and range counts.
 
     Args:

@@ -13,13 +13,12 @@ simulations nondeterministic.
 """
 
 from collections.abc import Generator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dkv._limits import MIB, MS
 from dkv_actors.core.messages.messages import CHUNK_BYTES
 
-T = TypeVar("T")
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 
 # The estimated time to execute one operation, or to read or write one version.
 OPERATION_US = 10
@@ -66,7 +65,7 @@ class StepSizes(NamedTuple):
 STEP_SIZES = StepSizes()
 
 
-def run_to_completion(steps: Steps[T]) -> T:
+def run_to_completion[T](steps: Steps[T]) -> T:
     """Run all steps without pausing, and return the generator's result."""
     try:
         while True:

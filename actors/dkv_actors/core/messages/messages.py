@@ -19,7 +19,7 @@ Terms used throughout:
 """
 
 from enum import IntEnum
-from typing import Annotated, Literal, NamedTuple, TypeVar
+from typing import Annotated, Literal, NamedTuple
 from zlib import crc32
 
 from msgspec import Meta, Struct
@@ -37,11 +37,10 @@ MAX_CHUNKS_IN_FLIGHT = 64  # To one member. They also take at most about WINDOW_
 MAX_ARRAY_ITEMS = 65_536
 PEER_PROTOCOL_VERSION = 4
 
-_T = TypeVar("_T")
 
 # Input from other nodes is untrusted, so peer messages use these bounded types.
 Uint = Annotated[int, Meta(ge=0, le=INT_MAX)]
-Array = Annotated[tuple[_T, ...], Meta(max_length=MAX_ARRAY_ITEMS)]
+type Array[T] = Annotated[tuple[T, ...], Meta(max_length=MAX_ARRAY_ITEMS)]
 _Bound = Annotated[bytes, Meta(max_length=MAX_SUMMARY_BOUND_BYTES)]
 _SummaryRanges = Annotated[tuple[tuple[_Bound, _Bound], ...], Meta(max_length=MAX_SUMMARY_RANGES)]
 

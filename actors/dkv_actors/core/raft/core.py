@@ -14,7 +14,7 @@ before it is dispatched, so only a snapshot can take dispatched_index beyond per
 
 from collections.abc import Callable
 from random import Random
-from typing import NamedTuple, NoReturn, TypeVar
+from typing import NamedTuple, NoReturn
 
 from dkv._errors import Code, ExitCode, FatalError
 from dkv._ids import UNKNOWN
@@ -55,8 +55,6 @@ from dkv_actors.core.raft.state_machine_tracker import StateMachineTracker
 
 NO_VOTE = 0
 _SLOW_VOTE_US = 250 * MS  # A write of the term and vote is logged if it takes longer.
-
-_RoleT = TypeVar("_RoleT", bound=Role)
 
 
 class RecoveredState(NamedTuple):
@@ -366,7 +364,7 @@ class Raft:
         self.sync_progress(leader)
         return self._enter_role(leader)
 
-    def _enter_role(self, role: _RoleT) -> _RoleT:
+    def _enter_role[RoleT: Role](self, role: RoleT) -> RoleT:
         self.role = role
         self.emit(RoleChangeEvent(role))
         return role

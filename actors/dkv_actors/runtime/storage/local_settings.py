@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from zlib import crc32
 
 import sqlitedict
@@ -28,7 +28,6 @@ from dkv._packing import pack, unpack
 from dkv_actors.runtime.storage.errors import storage_error
 from dkv_actors.runtime.storage.sqlite import find_corruption
 
-T = TypeVar("T")
 _TIMEOUT_S = 5.0
 _CHECKSUM_BYTES = 4
 # Files that SQLite may leave behind, and would apply to a new file of the same name.
@@ -149,7 +148,7 @@ def _write(path: Path, file: SqliteDict, values: dict[str, Any]) -> None:
     _run_with_timeout(path, operation)
 
 
-def _run_with_timeout(path: Path, operation: Callable[[], T]) -> T:
+def _run_with_timeout[T](path: Path, operation: Callable[[], T]) -> T:
     """Run `operation` on a new thread, and raise `FatalError` if it fails or times out.
 
     After a timeout, the thread is abandoned.

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import takewhile
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -23,7 +23,6 @@ from dkv_services.formatting.items import item_to_json
 from dkv_services.formatting.json_values import JsonObject
 from dkv_services.formatting.text import format_count
 
-T = TypeVar("T")
 Lines = Sequence[bytes]
 _PROMPTS = "Comparisons", "Operations to run on success", "Operations to run on failure"
 _MAX_EXCERPT_BYTES = 80  # How much of an invalid line an error message quotes.
@@ -150,7 +149,7 @@ def _read_input() -> Iterator[bytes]:
         yield line.strip()
 
 
-def _parse_lines(parse: Callable[[bytes], T], lines: Lines) -> list[T]:
+def _parse_lines[T](parse: Callable[[bytes], T], lines: Lines) -> list[T]:
     results = []
     for line in lines:
         try:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Literal, TypeVar
+from typing import Literal
 
 from msgspec import Struct
 
@@ -11,7 +11,6 @@ from dkv.client import RequestError
 from dkv.recipes._base import to_text
 from dkv.recipes._work_queue.admin.view import MAX_BRANCH_OPERATIONS
 
-_T = TypeVar("_T")
 SkipCause = Literal["not_found", "running", "name_taken", "unmarked", "no_space"]
 # A node whose disk is low accepts no more conditions in one request.
 _MAX_BATCH_BYTES = 128 * 1024
@@ -84,9 +83,9 @@ class ReportBuilder:
         return JobReport(self.count, self.skipped, self.other_queues)
 
 
-def in_batches(items: Iterable[_T], size_of: Callable[[_T], int]) -> Iterator[list[_T]]:
+def in_batches[T](items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Group items so that each group fits one transaction, given the bytes that each adds to it."""
-    batch: list[_T] = []
+    batch: list[T] = []
     total = 0
     for item in items:
         size = size_of(item)

@@ -4,16 +4,14 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Generic, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Self
 
 # Without this wait, a source that is slightly slower than the consumer yields an item or two at a
 # time, and each list becomes a request of its own.
 _FILL_TIMEOUT_S = 0.02
 
 
-class ReadAhead(Generic[T]):
+class ReadAhead[T]:
     """Reads items in a thread, and yields lists of those that have arrived.
 
     A list waits only a moment to fill, so a fast source gives long lists, and a slow one holds

@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import cache
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from dkv._errors import Code, Misconfigured
 from dkv._host.resolver import LookUp, Resolver, look_up
@@ -25,7 +25,6 @@ logger = logging.getLogger(__name__)
 
 _REFRESH_INTERVAL_S = 1.0
 _POLL_INTERVAL_S = 0.01
-T = TypeVar("T")
 
 
 def create_pinned_client(
@@ -38,7 +37,7 @@ def create_pinned_client(
     )
 
 
-async def query_nodes(
+async def query_nodes[T](
     client_options: dict[str, Any],
     addresses: Iterable[str],
     query: Callable[[AsyncClient], Awaitable[T]],

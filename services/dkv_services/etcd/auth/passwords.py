@@ -15,7 +15,7 @@ from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
 from hmac import compare_digest
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from nacl.exceptions import CryptoError
 from nacl.pwhash import argon2id
@@ -44,7 +44,6 @@ _THREADS = 2
 # A fleet in the middle of a password rotation uses two passwords for one name.
 _JOINABLE_CHECKS = 2
 _SEED_BYTES = 32
-T = TypeVar("T")
 _HASH_FORMAT = re.compile(
     r"\$argon2id\$v=19\$m=(?P<kib>[0-9]+),t=(?P<passes>[0-9]+),p=1\$[A-Za-z0-9+/$]+"
 )
@@ -159,7 +158,7 @@ class PasswordChecker:
         check = partial(_derive_signing_key, user=user)
         return await self._run(check, password, login, subject=user)
 
-    async def _run(
+    async def _run[T](
         self, check: Callable[[bytes], T], password: str, login: Login, subject: Hashable
     ) -> T | None:
         """Return the result of `check`, which depends only on the password and on `subject`."""

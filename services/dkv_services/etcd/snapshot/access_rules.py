@@ -5,7 +5,7 @@ one. Each such change is described in a list of warnings.
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -45,8 +45,6 @@ _REVISION_KEY = b"authRevision"
 _MAX_BUCKET_BYTES = 4 * MIB
 _MAX_RECORDS = 50_000
 
-_Record = TypeVar("_Record", pb.StoredUser, pb.StoredRole)
-
 
 class EtcdAuth(NamedTuple):
     """Whether etcd requires authentication, and its users and roles, sorted by name."""
@@ -73,7 +71,9 @@ def read_auth(database: BoltReader) -> EtcdAuth:
     )
 
 
-def _read_records(database: BoltReader, bucket: bytes, kind: type[_Record]) -> Iterator[_Record]:
+def _read_records[Record: (pb.StoredUser, pb.StoredRole)](
+    database: BoltReader, bucket: bytes, kind: type[Record]
+) -> Iterator[Record]:
     size = 0
     for count, (name, value) in enumerate(database.items(bucket)):
         size += len(value)
@@ -161,9 +161,9 @@ def _is_held_by_owner(role: str, users: Mapping[str, pb.StoredUser]) -> bool:
     return owner is not None and role in owner.roles
 
 
-def _by_valid_name(
-    records: list[_Record], label: str, is_valid: Callable[[str], bool], warnings: list[str]
-) -> dict[str, _Record]:
+def _by_valid_name[Record: (pb.StoredUser, pb.StoredRole)](
+    records: list[Record], label: str, is_valid: Callable[[str], bool], warnings: list[str]
+) -> dict[str, Record]:
     valid = {}
     for record in records:
         name = record.name.decode(errors="replace")

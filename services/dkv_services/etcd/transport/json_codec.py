@@ -10,7 +10,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
@@ -20,8 +20,6 @@ from dkv_services.etcd.errors import invalid_argument
 from dkv_services.etcd.limits import ETCD_MAX_REQUEST_PARTS
 from dkv_services.etcd.proto.reflection import LARGE_NESTED_TYPES, is_repeated
 from dkv_services.etcd.transport.response_body import ResponseBody
-
-MessageT = TypeVar("MessageT", bound=Message)
 
 
 class _IntegerType(NamedTuple):
@@ -109,7 +107,9 @@ def _value_to_json(field: FieldDescriptor, value: Any) -> Any:
     return value
 
 
-def from_json(message_type: type[MessageT], body: bytes | bytearray) -> list[MessageT]:
+def from_json[MessageT: Message](
+    message_type: type[MessageT], body: bytes | bytearray
+) -> list[MessageT]:
     """Parse a sequence of concatenated JSON objects, ignoring unknown fields.
 
     Raises:

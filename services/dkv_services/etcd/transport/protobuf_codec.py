@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TypeVar
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
@@ -13,14 +12,12 @@ from dkv_services.etcd.limits import ETCD_MAX_REQUEST_PARTS
 from dkv_services.etcd.proto.reflection import LARGE_NESTED_TYPES, count_list_elements, is_repeated
 from dkv_services.etcd.transport.response_body import ResponseBody
 
-MessageT = TypeVar("MessageT", bound=Message)
-
 # protobuf encodes this much in a few milliseconds. It covers a typical page of a Kubernetes list.
 _MAX_SINGLE_STEP_BYTES = 4 * MIB
 _LENGTH_DELIMITED = 2  # The wire type of nested messages, bytes and strings.
 
 
-def decode_request(message_type: type[MessageT], data: bytes) -> MessageT:
+def decode_request[MessageT: Message](message_type: type[MessageT], data: bytes) -> MessageT:
     """Decode a request, dropping unknown fields.
 
     Raises:

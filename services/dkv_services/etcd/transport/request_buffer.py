@@ -6,7 +6,6 @@ then could not deliver the other requests of that connection either.
 
 import asyncio
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from dkv._limits import KIB
 from dkv_actors.core.limits import MAX_REQUEST_BYTES
@@ -16,8 +15,6 @@ from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.memory import MemoryAccount
 from dkv_services.etcd.proto.methods import Method
 from dkv_services.etcd.transport.connection import CallMemory
-
-T = TypeVar("T")
 
 _WRITE_METHODS = ("KV.Put", "KV.Txn")
 _BLOCK_BYTES = 32 * KIB
@@ -80,7 +77,7 @@ class RequestBuffer:
         if self._is_closed:
             raise too_many_requests()
 
-    async def wait_for_client(self, arrival: Awaitable[T]) -> T:
+    async def wait_for_client[T](self, arrival: Awaitable[T]) -> T:
         """Await the arrival of more bytes. Raises `EtcdError` if the request is refused."""
         if backlog := self._memory.watch_backlog:
             backlog.record_idle()
@@ -130,7 +127,7 @@ class RequestBuffer:
             self._blocks = [bytearray()]
             self.size = 0
 
-    async def _unless_refused(self, work: Awaitable[T]) -> T:
+    async def _unless_refused[T](self, work: Awaitable[T]) -> T:
         try:
             async with asyncio.timeout(None) as self._wait:
                 return await work

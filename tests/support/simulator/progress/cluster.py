@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from dkv._limits import KIB, MS, SECOND, RequestLimits
 from dkv_actors.core.kv.retention import StorageLimits
@@ -14,8 +14,6 @@ from dkv_actors.core.timing import Timing
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World
-
-T = TypeVar("T")
 
 MBIT = 125_000  # In bytes per second.
 _CALL_TIMEOUT_S = 120.0
@@ -221,7 +219,7 @@ class Cluster:
         self.world.run(10 * MS)  # The client finds the leader.
         return process
 
-    def run(self, work: Awaitable[T]) -> T:
+    def run[T](self, work: Awaitable[T]) -> T:
         """Run a coroutine in the workload's client, and return its result."""
         return self.client.run(work, _PATIENCE_US)
 

@@ -2,12 +2,9 @@
 
 import re
 from collections.abc import Callable, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def shrink(
+def shrink[T](
     steps: Sequence[T], fails: Callable[[Sequence[T]], bool], max_attempts: int = 2_000
 ) -> tuple[T, ...]:
     """Return a failing subsequence from which no single step can be removed.

@@ -13,7 +13,7 @@ Rules ask etcd, never dkv, about a user's permissions.
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 from itertools import permutations
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from dkv_services.etcd.errors import INVALID_ARGUMENT
 from dkv_services.etcd.proto import etcd_pb2 as pb
@@ -49,7 +49,6 @@ class Case(NamedTuple):
         return not self.state.is_admin(user) and self.state.lease_owners.get(lease, user) != user
 
 
-Rule = TypeVar("Rule")
 DIFFERENCES: list[Difference] = []
 REJECTIONS: dict[Difference, Callable[[Case], bool]] = {}
 REWRITES: dict[Difference, Callable[[Case], Call]] = {}
@@ -61,7 +60,7 @@ def _difference(name: str, statement: str) -> Difference:
     return DIFFERENCES[-1]
 
 
-def _rule(rules: dict[Difference, Rule], statement: str) -> Callable[[Rule], Rule]:
+def _rule[Rule](rules: dict[Difference, Rule], statement: str) -> Callable[[Rule], Rule]:
     def register(rule: Rule) -> Rule:
         rules[_difference(rule.__name__, statement)] = rule
         return rule

@@ -2,7 +2,6 @@
 
 import asyncio
 import tracemalloc
-from typing import TypeVar
 
 import pytest
 
@@ -14,8 +13,6 @@ from dkv.client._engine.calls import CallSpec
 from dkv.client._engine.grouping import CallResult
 from dkv.client._watch import SharedPolls, WatchSpec, _SharedPoll
 
-T = TypeVar("T")
-
 
 class PaginatedSpaceClient(SyncMethods):
     """Returns `space` (usage per prefix) as 200 pages that repeat the same 100 prefixes."""
@@ -23,7 +20,7 @@ class PaginatedSpaceClient(SyncMethods):
     consistency = "linearizable"
     remaining_pages = 200
 
-    def _call(self, request: CallSpec[T], timeout: float | None = None) -> T:
+    def _call[T](self, request: CallSpec[T], timeout: float | None = None) -> T:
         self.remaining_pages -= 1
         # Each row is a prefix with three counters, which the client adds up across pages.
         rows = [(b"%02d/" % number, 1, 2, 3) for number in range(100)]

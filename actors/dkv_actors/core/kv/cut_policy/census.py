@@ -10,13 +10,12 @@ from collections.abc import Iterator
 from heapq import merge
 from itertools import accumulate, islice, repeat
 from operator import floordiv, mod
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dkv._protocol.ranges import KeyRange
 from dkv_actors.core.kv.long_history.kept import VERSION_BYTES, Kept
 from dkv_actors.core.kv.steps import KEYS_PER_STEP, Steps
 
-_T = TypeVar("_T", bytes, int)
 _SORTED_PER_STEP = 4 * KEYS_PER_STEP
 # A key's count and size are added up in one integer, in which each version counts this much more.
 _COUNTED = 1 << 40
@@ -61,7 +60,7 @@ def take_census(kept: Kept, revision: int) -> Steps[Census]:
     return census
 
 
-def sort_in_steps(values: list[_T]) -> Steps[list[_T]]:
+def sort_in_steps[T: (bytes, int)](values: list[T]) -> Steps[list[T]]:
     """Return the values in order."""
     if len(values) <= _SORTED_PER_STEP:
         return sorted(values)
@@ -69,7 +68,7 @@ def sort_in_steps(values: list[_T]) -> Steps[list[_T]]:
     for start in range(0, len(values), _SORTED_PER_STEP):
         runs.append(sorted(values[start : start + _SORTED_PER_STEP]))
         yield
-    ordered: list[_T] = []
+    ordered: list[T] = []
     merged = merge(*runs)
     while len(ordered) < len(values):
         ordered += islice(merged, _SORTED_PER_STEP // 2)

@@ -27,10 +27,12 @@ from dkv_actors.core.messages.messages import (
     PEER_MESSAGE_TYPES,
     PEER_PROTOCOL_VERSION,
     AppendEntries,
+    Array,
     BootstrapBlocked,
     Envelope,
     Propose,
     ReplicatedEntry,
+    Uint,
     VoteResponse,
 )
 
@@ -52,7 +54,9 @@ VOTE = VoteResponse(term=3, granted=True)
 
 def strategy_for(hint: Any) -> st.SearchStrategy[Any]:
     """Return a strategy that generates valid values for a type hint."""
-    if hint is int:
+    if get_origin(hint) is Array:
+        hint = tuple[*get_args(hint), ...]
+    if hint is Uint or hint is int:
         return st.integers(0, INT_MAX)
     if hint is bool:
         return st.booleans()
