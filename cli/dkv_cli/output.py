@@ -155,7 +155,7 @@ class Table:
 
     def _format_lines(self, columns: list[list[str]]) -> str:
         *other_columns, last_column = columns
-        padded = map(_pad, other_columns, self._widths)
+        padded = map(_pad, other_columns, self._widths, strict=False)
         if sys.stdout.isatty():
             used = sum(width + len("  ") for width in self._widths)
             room = max(os.get_terminal_size().columns - used, _MIN_LAST_COLUMN_WIDTH)

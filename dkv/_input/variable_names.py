@@ -156,7 +156,7 @@ def _normalize(name: str) -> str:
 
 def _is_one_slip(typed: str, right: str) -> bool:
     """Return whether one letter was added, omitted, replaced, or swapped with the next."""
-    start = len([*takewhile(bool, map(operator.eq, typed, right))])
+    start = len([*takewhile(bool, map(operator.eq, typed, right, strict=False))])
     typed = typed[start:]
     right = right[start:]
     return right in (typed[1:], typed[1::-1] + typed[2:]) or right[1:] in (typed, typed[1:])

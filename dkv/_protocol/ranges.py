@@ -59,7 +59,7 @@ def end_of_prefix(prefix: bytes) -> bytes:
 
 def common_start(first: bytes, second: bytes) -> bytes:
     """Return the longest prefix of both keys."""
-    return first[: sum(takewhile(bool, map(eq, first, second)))]
+    return first[: sum(takewhile(bool, map(eq, first, second, strict=False)))]
 
 
 def find_written_key(

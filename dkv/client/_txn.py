@@ -586,7 +586,9 @@ def _count_changes(op: ops.Operation | TxnBody, result: Any) -> int:
             return len(result[0])
         case TxnBody():
             succeeded, results, *_others = result
-            return sum(map(_count_changes, op.then if succeeded else op.otherwise, results))
+            return sum(
+                map(_count_changes, op.then if succeeded else op.otherwise, results, strict=False)
+            )
     return 0
 
 

@@ -5,7 +5,6 @@ This module reads no files, flags or environment variables. The CLI passes their
 
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from types import MappingProxyType
 from typing import NamedTuple
 
 from dkv._errors import Misconfigured
@@ -60,8 +59,8 @@ class Settings(NamedTuple):
     data_dir: Path
     listen_peer: Address = Address("", 2380)
     listen_client: Address = Address("", 3000)
-    members: Mapping[str, Address] = MappingProxyType({})
-    advertised: Mapping[str, Address] = MappingProxyType({})
+    members: Mapping[str, Address] = frozendict()
+    advertised: Mapping[str, Address] = frozendict()
     token: str = "dkv"
     joining: bool = False
     files: CertificateFiles | None = None

@@ -6,7 +6,6 @@ from the process's arguments or environment.
 
 import json
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import NamedTuple
 
 from dkv._ids import Address
@@ -55,7 +54,7 @@ class PortSettings(NamedTuple):
     key: str = ""
     client_ca: str = ""
     is_open: bool = False
-    advertised: Mapping[str, str] = MappingProxyType({})
+    advertised: Mapping[str, str] = frozendict()
     extra_listen: tuple[Address, ...] = ()
     requires_client_cert: bool = False
     shared_user: str = ""

@@ -57,7 +57,7 @@ def contains(actual: Any, expected: Any) -> bool:
         )
     if isinstance(expected, list):
         same_length = isinstance(actual, list) and len(actual) == len(expected)
-        return same_length and all(map(contains, actual, expected))
+        return same_length and all(map(contains, actual, expected, strict=True))
     return bool(actual == expected)
 
 

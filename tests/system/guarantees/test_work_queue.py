@@ -127,7 +127,7 @@ class Soak:
             f"name{self._rng.randrange(_UNIQUE_NAMES)}" if "unique" in kind else None
             for kind in kinds
         ]
-        outcome = self._kv.txn(then=list(map(self._build_put, kinds, numbers, names)))
+        outcome = self._kv.txn(then=list(map(self._build_put, kinds, numbers, names, strict=True)))
         for kind, number, name, job_id in zip(kinds, numbers, names, outcome.results, strict=True):
             if job_id in self._ids:
                 assert name, f"two jobs have the id {job_id}"

@@ -56,7 +56,7 @@ def read_request(data: bytes) -> AdminRequest | None:
     """
     try:
         request = AdminRequest(*unpack(data, use_list=False))
-        if not all(map(isinstance, request, (str, dict, str, bytes, bytes))):
+        if not all(map(isinstance, request, (str, dict, str, bytes, bytes), strict=True)):
             return None
         parse_operation(request)
     except Exception:  # The bytes come from another node, so they may contain anything.

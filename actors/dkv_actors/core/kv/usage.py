@@ -61,7 +61,7 @@ class _Block:
     def replaced_values(self, through_id: int) -> OldVersions:
         count = bisect_right(self.ids, through_id)
         totals = self.totals[:count]
-        sizes = array("q", map(sub, totals, chain([self.before.bytes], totals)))
+        sizes = array("q", map(sub, totals, chain([self.before.bytes], totals), strict=False))
         entries = OldVersions(
             self.replaced_ids[:count], self.ids[:count], sizes, self.names[:count]
         )

@@ -13,7 +13,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from types import MappingProxyType
 from typing import NamedTuple
 
 import zmq
@@ -60,9 +59,9 @@ class LoadedCredentials(NamedTuple):
     server_certificate: Certificate | None = None
     peer_trust: Trust | None = None
     client_trust: Trust | None = None
-    peers: Mapping[bytes, str] = MappingProxyType({})
+    peers: Mapping[bytes, str] = frozendict()
     public: CertificatesLoaded = CertificatesLoaded()
-    expiries: Mapping[str, int] = MappingProxyType({})
+    expiries: Mapping[str, int] = frozendict()
     newest_issued_s: int = 0
     ignored_files: tuple[str, ...] = ()
 

@@ -238,7 +238,7 @@ class SqliteStateStore:
                 versions = list(map(_decode_version, bodies))
                 if [version.id for version in versions] == ids:
                     return versions
-        return list(map(self._decode, ids, bodies, checksums))
+        return list(map(self._decode, ids, bodies, checksums, strict=True))
 
     def _decode(self, version_id: int, body: object, checksum: object) -> Version:
         """Return a row's version, provided that the row is intact and is the one with this id."""

@@ -127,10 +127,9 @@ class Child(asyncio.BufferedProtocol):
 
     async def receive(self) -> object | None:
         """Return the child's next message, or None once `has_ended` is set and none is left."""
-        message = await self._messages.get()
-        if message is None:
-            self._messages.put_nowait(None)
-        return message
+        with suppress(asyncio.QueueShutDown):
+            return await self._messages.get()
+        return None
 
     def kill(self) -> None:
         """Kill the child and its descendants. Wait for `has_ended` to know that they are gone."""
@@ -209,7 +208,7 @@ class Child(asyncio.BufferedProtocol):
                 theirs.shutdown(socket.SHUT_RDWR)
             await self._is_disconnected.wait()
         self.has_ended.set()
-        self._messages.put_nowait(None)
+        self._messages.shutdown()
 
 
 def _has_unread_data(connection: socket.socket) -> bool:

@@ -296,8 +296,8 @@ def _advance_prefix(prefix: int, known_mask: int) -> tuple[int, int]:
 
 # Results of `_required_value` for operations that do not require one specific value.
 # The first is for those that depend on the state in another way, such as on its revision.
-_OTHER_REQUIREMENT = object()
-_NO_REQUIREMENT = object()
+_OTHER_REQUIREMENT = sentinel("_OTHER_REQUIREMENT")
+_NO_REQUIREMENT = sentinel("_NO_REQUIREMENT")
 
 
 def _required_value(operation: RecordedOp) -> object:

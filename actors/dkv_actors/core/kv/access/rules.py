@@ -4,7 +4,6 @@ from collections.abc import Iterable
 from functools import cached_property
 from hashlib import sha256
 from itertools import starmap
-from types import MappingProxyType
 from typing import Any
 from zlib import crc32
 
@@ -33,7 +32,7 @@ _TOKEN_KEY_BYTES = 32
 _PASSWORD = Credential.PASSWORD  # Looking up an enum member is slow, and every request needs this.
 _SHARED = Credential.SHARED
 _CHECKED_BY_ID = (_PASSWORD, _SHARED)
-_NO_ROLES: Roles = MappingProxyType({})
+_NO_ROLES: Roles = frozendict()
 _NO_PERMISSIONS = Permissions({})
 _CARRIED_PERMISSIONS = {
     name: Permissions({name: rows}) for name, rows in BUILT_IN_PERMISSIONS.items()
@@ -57,8 +56,8 @@ class Access:
         revoked: tuple[Revocation, ...] = (),
         auth_enabled: bool = False,
     ) -> None:
-        self.users = MappingProxyType({user.name: user for user in users})
-        self.roles = MappingProxyType({**roles})
+        self.users = frozendict({user.name: user for user in users})
+        self.roles = frozendict(roles)
         self.revoked = revoked
         self.auth_enabled = auth_enabled
         self._cached_permissions: dict[tuple[str, str], Permissions] = {}

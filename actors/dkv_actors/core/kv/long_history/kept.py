@@ -62,7 +62,7 @@ class Kept:
 
     def _add(self, versions: OldVersions) -> None:
         self.size += sum(versions.sizes) + VERSION_BYTES * len(versions.ids)
-        self.tombstones += sum(map(int.__eq__, versions.ids, versions.end_ids))
+        self.tombstones += sum(map(int.__eq__, versions.ids, versions.end_ids, strict=True))
         if self.batches and len(self.batches[-1].ids) + len(versions.ids) <= KEYS_PER_STEP:
             self.batches[-1] = self.batches[-1].joined(versions)
         elif versions.ids:
