@@ -8,6 +8,7 @@ import re
 from ipaddress import ip_address
 from random import Random
 from typing import NamedTuple
+lazy from hashlib import blake2b
 
 from dkv._errors import Misconfigured
 from dkv._limits import INT_MAX, MAX_MEMBERS, MAX_NAME_BYTES
@@ -273,9 +274,6 @@ class ClusterSeed(NamedTuple):
 
     def cluster_id(self) -> bytes:
         """Derive the cluster id."""
-        # Imported lazily because hashlib loads OpenSSL, which clients do not need.
-        from hashlib import blake2b
-
         names = tuple(sorted(self.names))
         packed = pack(("dkv cluster", self.trust_domain, self.token, names, self.restore_id))
         return blake2b(packed, digest_size=CLUSTER_ID_BYTES).digest()

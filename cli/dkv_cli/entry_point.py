@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from typing import Any
+lazy from traceback import format_exception
 
 import click
 from click.core import ParameterSource
@@ -199,8 +200,6 @@ def _hide_password_argument(error: click.ClickException) -> str:
 
 
 def _print_traceback(_kind: object, error: BaseException, _traceback: object) -> None:
-    from traceback import format_exception
-
     sys.stderr.write(redact("".join(format_exception(error))))
 
 

@@ -12,6 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import click
+lazy import rich.console
+lazy import rich.table
+lazy from rich.cells import cell_len, set_cell_size
 
 from dkv._host.output_files import is_stdout
 from dkv._text.escaping import escape
@@ -89,10 +92,6 @@ def print_rows(
 
 
 def _print_fitted_table(columns: Sequence[str], rows: Iterable[JsonObject]) -> None:
-    import rich.console
-    import rich.table
-    from rich.cells import cell_len
-
     console = rich.console.Console(markup=False, emoji=False, highlight=False)
     headings = [_format_heading(column) for column in columns]
     lines = [[_format_cell(row[column]) for column in columns] for row in rows]
@@ -177,16 +176,12 @@ def _display_widths(cells: list[str]) -> Iterable[int]:
 def _display_width(text: str) -> int:
     if text.isascii():
         return len(text)
-    from rich.cells import cell_len  # Imported lazily: most commands do not need it.
-
     return cell_len(text)
 
 
 def _truncate(text: str, width: int) -> str:
     if _display_width(text) <= width:
         return text
-    from rich.cells import set_cell_size
-
     return set_cell_size(text, width - 1).rstrip() + "…"
 
 

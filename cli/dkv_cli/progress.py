@@ -5,13 +5,12 @@ If standard error is not a terminal, no bar is shown and `rich` is not imported.
 
 import sys
 from types import TracebackType
-from typing import TYPE_CHECKING
+
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn
 
 from dkv._text.escaping import printable
 from dkv_cli.output import print_note
-
-if TYPE_CHECKING:
-    from rich.progress import Progress
 
 
 class ProgressBar:
@@ -27,9 +26,6 @@ class ProgressBar:
 
     def __enter__(self) -> ProgressBar:
         if self.is_shown:
-            from rich.console import Console
-            from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn
-
             columns = (TextColumn("{task.description}"), BarColumn(), TaskProgressColumn())
             self._progress = Progress(*columns, console=Console(stderr=True), transient=True)
             self._task = self._progress.add_task("", total=None)

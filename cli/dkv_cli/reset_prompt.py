@@ -1,7 +1,6 @@
 """The options and the question that `dkvctl access reset` shares with `dkv restore`."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 import click
 
@@ -9,9 +8,7 @@ from dkv._text.escaping import printable
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import FILE
 from dkv_cli.prompts import confirm
-
-if TYPE_CHECKING:
-    from dkv_services.admin.access_reset import ResetPlan
+lazy from dkv_services.admin.access_reset import ResetPlan
 
 revocations_option = click.option(
     "--revocations",

@@ -2,6 +2,7 @@
 
 import os
 from typing import NamedTuple
+lazy import socket
 
 from dkv._host.platforms import call_after_fork, call_before_fork
 
@@ -52,9 +53,6 @@ call_after_fork(_record_fork)
 
 def describe_process() -> str:
     """Return the host name and process id for people to read, such as "web-1 (pid 42)"."""
-    # Import lazily, because this module would slow down the start of `dkvctl` by 2 %.
-    import socket
-
     # A name that is not UTF-8 has surrogates, which neither JSON nor a log file can hold.
     host = socket.gethostname().encode(errors="surrogateescape").decode(errors="backslashreplace")
     return f"{host} (pid {os.getpid()})"

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+lazy import subprocess
 
 # Other variables of git change how it reads paths, or describe the repository that runs a hook.
 _KEPT_VARIABLES = ("GIT_CONFIG_", "GIT_ATTR_NOSYSTEM", "GIT_EXEC_PATH")
@@ -36,8 +37,6 @@ class Git(NamedTuple):
         Raises:
             OSError: git is missing, or has failed.
         """
-        import subprocess  # It is rarely needed, and would slow down every command's start.
-
         environment = {
             name: value
             for name, value in os.environ.items()

@@ -9,6 +9,7 @@ import os
 import re
 from contextlib import suppress
 from pathlib import Path
+lazy import logging
 
 from dkv._git.command import Git, find_checkout
 from dkv._text.escaping import printable
@@ -107,7 +108,5 @@ def _open_without_link(path: str, flags: int) -> int:
 
 
 def _report(message: str) -> None:
-    import logging  # It is rarely needed, and would slow down every command's start.
-
     # A program without log handlers, such as dkvctl, prints the bare message on standard error.
     logging.getLogger(__name__).warning("%s", printable(message))

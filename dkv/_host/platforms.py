@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NoReturn
+lazy import shlex
 
 from dkv._errors import Misconfigured
 
@@ -80,8 +81,6 @@ def split_command(line: str) -> list[str]:
     Raises:
         ValueError: A quote is not closed.
     """
-    import shlex  # Imported lazily, because every command loads this module.
-
     if IS_WINDOWS:
         return [word.strip('"') for word in shlex.split(line, posix=False)]
     return shlex.split(line)

@@ -9,10 +9,8 @@ import select
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Protocol
-
-if TYPE_CHECKING:
-    from selectors import BaseSelector
+from typing import Any, Protocol
+lazy import selectors
 
 # The function of the `select` module on which polling is based. Callers look it up themselves,
 # because only they know whether to use gevent's replacement.
@@ -95,11 +93,10 @@ if sys.platform == "win32":
         """Return an empty `Poll` that uses the given `POLL_FUNCTION`."""
         return _SelectPoll(poll_function)
 
-    def create_selector(poll_function: Any) -> BaseSelector:
+    def create_selector(poll_function: Any) -> selectors.BaseSelector:
         """Return a selector for asyncio that uses the given `POLL_FUNCTION`."""
-        from selectors import SelectSelector
 
-        class Selector(SelectSelector):
+        class Selector(selectors.SelectSelector):
             _select = staticmethod(poll_function)
 
         return Selector()
@@ -143,11 +140,10 @@ else:
         """Return an empty `Poll` that uses the given `POLL_FUNCTION`."""
         return poll_function()
 
-    def create_selector(poll_function: Any) -> BaseSelector:
+    def create_selector(poll_function: Any) -> selectors.BaseSelector:
         """Return a selector for asyncio that uses the given `POLL_FUNCTION`."""
-        from selectors import PollSelector
 
-        class Selector(PollSelector):
+        class Selector(selectors.PollSelector):
             _selector_cls = poll_function
 
         return Selector()

@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+lazy import tempfile
 
 from dkv._host.files import HAS_FILE_MODES
 from dkv._host.users import ROOT, find_account
@@ -78,8 +79,6 @@ class DirectoryEntry(NamedTuple):
             is_mounted = status.st_dev != parent.st_dev
             if stat.S_ISDIR(status.st_mode) and (is_mounted or not parent.st_mode & stat.S_ISVTX):
                 return False
-        import tempfile  # It is rarely needed, and would slow down every command's start.
-
         # NFS can give this user's files to `nobody`, and some file systems have one fixed owner.
         with suppress(OSError), tempfile.TemporaryFile(dir=Path(self.path).parent) as probe:
             return status.st_uid != os.fstat(probe.fileno()).st_uid

@@ -6,10 +6,8 @@ import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from threading import Thread
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
+from typing import Any
+lazy from asyncio import AbstractEventLoop
 
 _USER_SIGNALS = ("SIGINT", "SIGQUIT", "SIGBREAK", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2")
 

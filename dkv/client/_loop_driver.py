@@ -18,7 +18,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from random import Random, SystemRandom
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import zmq
 
@@ -39,9 +39,7 @@ from dkv.client._engine.early_read import EarlyRead
 from dkv.client._engine.grouping import Call, CallResult, DoneCallback, PushCallback
 from dkv.client._engine.node_socket import NodeSocket
 from dkv.client._tracing import TRACING_API, active_spans, background_work
-
-if TYPE_CHECKING:
-    from dkv.client._spans import Spans
+lazy from dkv.client._spans import Spans
 
 # How long `close` waits at each of its steps: for cancelled tasks, for pending cleanups such as
 # lease revocations, and for the session to close.

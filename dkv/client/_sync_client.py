@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from copy import copy
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from dkv._compat.forks import notice_fork
 from dkv._errors import RequestError
@@ -31,9 +31,8 @@ from dkv.client._engine.grouping import CallResult, DoneCallback
 from dkv.client._locks.blocking import Election, LeaderPermit, Lock, Permit
 from dkv.client._pipeline import Pipeline
 from dkv.client._tracing import TRACING_API, active_spans
-
-if TYPE_CHECKING:
-    from dkv.client._blocking.background_thread import BackgroundRunner
+lazy from dkv.client._async_client import AsyncClient
+lazy from dkv.client._blocking.background_thread import BackgroundRunner
 
 
 class Client(SyncMethods):
@@ -321,10 +320,6 @@ class Client(SyncMethods):
     def _background(self) -> BackgroundRunner:
         """The runner of the background thread. Raises `Rejected` if the client is closed."""
         if not self._backgrounds:
-            # Import lazily, because asyncio takes longer to load than the rest of the client.
-            from dkv.client._async_client import AsyncClient
-            from dkv.client._blocking.background_thread import BackgroundRunner
-
             kv = AsyncClient._from_engine(copy(self._engine), self.timeout, self.consistency)
             self._backgrounds.append(BackgroundRunner(kv))
         if self._engine.is_closed:

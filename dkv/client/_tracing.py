@@ -8,13 +8,9 @@ import sys
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import Context, ContextVar
-from typing import TYPE_CHECKING
 
 from dkv._host.clock import monotonic_s
-
-if TYPE_CHECKING:
-    from dkv.client._spans import Spans
-
+lazy from dkv.client._spans import Spans
 
 # The hottest paths look for this in `sys.modules` themselves, which saves a function call.
 TRACING_API = "opentelemetry.trace"
@@ -45,8 +41,6 @@ def _look_up_provider() -> None:
         return
     _next_lookup_s = monotonic_s() + _PROVIDER_LOOKUP_INTERVAL_S
     if not isinstance(api.get_tracer_provider(), (api.ProxyTracerProvider, api.NoOpTracerProvider)):
-        from dkv.client._spans import Spans
-
         _spans = Spans()
 
 

@@ -22,23 +22,10 @@ These modules do not import Django:
     _results      storing and reading what became of a task
 """
 
-from typing import TYPE_CHECKING
+lazy from dkv.django._backend import Backend, DummyBackend, ImmediateBackend
 
 __all__ = ["Backend", "DummyBackend", "ImmediateBackend", "TaskAborted"]
 
 
 class TaskAborted(Exception):
     """The error of a task that has raised none: it was killed, or its worker did not know it."""
-
-
-if TYPE_CHECKING:
-    from dkv.django._backend import Backend, DummyBackend, ImmediateBackend
-else:
-
-    def __getattr__(name: str) -> object:
-        """Import Django only when a backend is used."""
-        if name not in __all__:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from dkv.django import _backend
-
-        return getattr(_backend, name)

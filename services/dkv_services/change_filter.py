@@ -1,11 +1,10 @@
 """Select changes by key, author, kind and time, in a cluster's history or in a backup."""
 
 from enum import StrEnum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from dkv.client import Event
-    from dkv_actors.core.kv.version import Version
+lazy from dkv.client import Event
+lazy from dkv_actors.core.kv.version import Version
 
 type Change = Event | Version
 

@@ -9,15 +9,16 @@ import os
 import re
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from dkv._errors import DkvError
 from dkv_cli.ctl.options import GlobalOptions
-
-if TYPE_CHECKING:
-    from dkv.client._config.contexts import Context
+lazy from dkv._host.files import inherited_descriptor
+lazy from dkv._text.advice import quote_argument
+lazy from dkv.client._config.bundle import load_bundle
+lazy from dkv.client._config.contexts import Context
+lazy from dkv.client._config.target import TargetOptions, find_target
 
 _ADVICE = r"(?<=`)dkvctl [a-z][^`\n]*(?=`)"
 _HAS_CLUSTER = r" --(bundle|context|endpoint) "
@@ -58,8 +59,6 @@ def add_cluster(context: click.Context, message: str, *, is_denied: bool = False
 
 def name_cluster(options: GlobalOptions, command: str, *, with_credentials: bool = True) -> str:
     """Add the options with which a command reaches the cluster that `options` have connected to."""
-    from dkv._text.advice import quote_argument
-
     target = options.used_target
     assert target is not None
     words = []
@@ -78,8 +77,6 @@ def name_cluster(options: GlobalOptions, command: str, *, with_credentials: bool
 
 def _spell_credentials(options: GlobalOptions, target: Context) -> list[str]:
     """Return options with the absolute paths of the credentials, and never their text."""
-    from dkv._text.advice import quote_argument
-
     if not isinstance(target.bundle, str):
         # Whoever runs the command has the same variable, or else credentials of their own.
         return ["--bundle", "FILE"] if options.command_line_target().bundle else []
@@ -92,20 +89,14 @@ def _spell_credentials(options: GlobalOptions, target: Context) -> list[str]:
 
 def _implies_endpoints(target: Context) -> bool:
     """Return whether the target's context or bundle file leads to its endpoints."""
-    from dkv.client._config.target import TargetOptions, find_target
-
     with suppress(DkvError):
         if target.name:
             return find_target(TargetOptions(context=target.name)).endpoints == target.endpoints
         if isinstance(target.bundle, str) and _lasts(target.bundle):
-            from dkv.client._config.bundle import load_bundle
-
             return load_bundle(target.bundle).endpoints == target.endpoints
     return False
 
 
 def _lasts(path: str) -> bool:
     """Return whether another command could read a path, unlike that of a pipe."""
-    from dkv._host.files import inherited_descriptor
-
     return inherited_descriptor(Path(path), 0) is None and os.path.isfile(path)

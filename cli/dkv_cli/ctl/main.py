@@ -8,6 +8,7 @@ from itertools import chain
 from typing import Any
 
 import click
+lazy from click.shell_completion import get_completion_class
 
 from dkv import __version__
 from dkv._errors import DkvError
@@ -106,8 +107,6 @@ def completion(shell: str) -> None:
     Example:
       dkvctl completion bash > ~/.local/share/bash-completion/completions/dkvctl
     """
-    from click.shell_completion import get_completion_class
-
     completion_class = get_completion_class(shell)
     assert completion_class is not None
     click.echo(completion_class(cli, {}, "dkvctl", "_DKVCTL_COMPLETE").source())

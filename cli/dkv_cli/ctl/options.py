@@ -6,7 +6,7 @@ The client library is imported lazily, to keep `--help` and shell completion fas
 import sys
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -15,12 +15,12 @@ from dkv._input.variables import read_variable
 from dkv_cli.entry_point import CheckedCommand, CommandGroup
 from dkv_cli.output import FORMATS
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, Duration
-
-if TYPE_CHECKING:
-    from dkv.client import Client
-    from dkv.client._config.bundle import BundleText
-    from dkv.client._config.contexts import Context
-    from dkv.client._config.target import TargetOptions
+lazy from dkv._security.files import make_rereadable
+lazy from dkv._security.secrets import ENCRYPTED_MARKER, is_encrypted
+lazy from dkv.client import Client
+lazy from dkv.client._config.bundle import BundleText, text_or_path
+lazy from dkv.client._config.contexts import Context
+lazy from dkv.client._config.target import TargetOptions, find_target
 
 _CONSISTENCIES = ("linearizable", "serializable")
 _DEFAULT_TIMEOUT_S = 5.0
@@ -56,8 +56,6 @@ class GlobalOptions:
 
     def command_line_target(self) -> TargetOptions:
         """Return the connection options from the command line, ignoring environment variables."""
-        from dkv.client._config.target import TargetOptions
-
         values: dict[str, Any] = {
             name: str(value) if isinstance(value, Path) else value
             for name in TargetOptions._fields
@@ -68,8 +66,6 @@ class GlobalOptions:
 
     def target(self) -> Context:
         """Resolve the endpoints and credentials from options, variables and saved contexts."""
-        from dkv.client._config.target import find_target
-
         return find_target(self.command_line_target(), self._make_rereadable)
 
     def describe_cluster(self) -> str:
@@ -89,8 +85,6 @@ class GlobalOptions:
 
     def client(self) -> Client:
         """Create a client for the selected cluster."""
-        from dkv.client import Client
-
         return Client(**self.client_options())
 
     def client_options(self) -> dict[str, Any]:
@@ -141,14 +135,10 @@ class GlobalOptions:
 
 
 def _make_rereadable(path: str) -> str:
-    from dkv._security.files import make_rereadable
-
     return make_rereadable(path)
 
 
 def _get_passphrase(key: Path | BundleText) -> str | None:
-    from dkv._security.secrets import ENCRYPTED_MARKER, is_encrypted
-
     # An encrypted key is marked by a comment line.
     needs_passphrase = (
         is_encrypted(key) if isinstance(key, Path) else ENCRYPTED_MARKER in key.content
@@ -172,8 +162,6 @@ class _BundleType(click.ParamType["Path | BundleText"]):
     name = "file"
 
     def convert(self, value: Any, param: Any, ctx: Any) -> Any:
-        from dkv.client._config.bundle import text_or_path
-
         bundle = text_or_path(value)
         return FILE.convert(bundle, param, ctx) if isinstance(bundle, str) else bundle
 

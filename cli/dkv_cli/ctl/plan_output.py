@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterable, Iterator
 from itertools import islice
+lazy from difflib import unified_diff
 
 import click
 
@@ -102,8 +103,6 @@ def _describe_last_change(change: Difference) -> str:
 
 def compare_values(change: Difference) -> Iterator[str]:
     """Yield the escaped lines of a unified diff, or one line that says why there is none."""
-    from difflib import unified_diff
-
     old, new = _old_value(change), _new_value(change)
     values = [value for value in (old, new) if value is not None]
     if reason := next(filter(None, map(_why_not_compared, values)), ""):

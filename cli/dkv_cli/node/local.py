@@ -31,6 +31,7 @@ from dkv_services.backup.object_store import is_bucket
 from dkv_services.backup.restore_point import RestoreTarget
 from dkv_services.local.console import Console
 from dkv_services.restore.source import RestoreSource
+lazy from dkv_services.local.cluster import LocalCluster
 
 # -P keeps modules in the working directory from shadowing dkv's.
 _NODE_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.node.main")
@@ -137,9 +138,6 @@ def local(
 
     Each node logs to logs/NAME.log in --dir. Warnings and errors are also printed.
     """
-    # Windows cannot import this module, but must be able to show the help.
-    from dkv_services.local.cluster import LocalCluster
-
     check_name(context, "--context")
     check_target(to_time, to_revision)
     _check_depend_on("restore", "to_time", "to_revision", "timeline", "identity_files")

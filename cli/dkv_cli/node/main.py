@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -33,9 +33,11 @@ from dkv_cli.node.settings import (
 )
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, SIZE, Size, SizeOrOff
 from dkv_services.etcd.limits import ETCD_DEFAULT_MEMORY_BYTES, ETCD_MIN_MEMORY_BYTES
-
-if TYPE_CHECKING:
-    from dkv_actors.runtime.process.crash_dump import ActorCrashError
+lazy from dkv_actors.runtime.logger import configure_logging, log_event
+lazy from dkv_actors.runtime.process.crash_dump import ActorCrashError
+lazy from dkv_actors.runtime.process.join_client import NetworkJoinClient
+lazy from dkv_actors.runtime.process.node import Node
+lazy from dkv_cli.node.env_file import EnvFile
 
 _GETTING_STARTED = """\
 dkv runs a node of a replicated key-value store. To get started, choose one of these:
@@ -75,8 +77,6 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     """Use the file's `DKV_*` variables as defaults for `dkv`, `dkv restore` and `dkv recover`."""
     if path is None or ctx.resilient_parsing:
         return
-    from dkv_cli.node.env_file import EnvFile
-
     ctx.meta[ENV_FILE] = EnvFile(path)
     values = ctx.meta[ENV_FILE].values
     names = [param.name for param in ctx.command.params if param.expose_value]
@@ -398,11 +398,6 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
     if all(ctx.get_parameter_source(name) is _FROM_DEFAULT for name in params):
         click.echo(_GETTING_STARTED, nl=False)
         return
-    from dkv_actors.runtime.logger import configure_logging
-    from dkv_actors.runtime.process.crash_dump import ActorCrashError
-    from dkv_actors.runtime.process.join_client import NetworkJoinClient
-    from dkv_actors.runtime.process.node import Node
-
     resolve_exclusive_options(
         params, ctx.get_parameter_source, ("insecure",), ("certs", *CERTIFICATE_OPTIONS)
     )
@@ -496,8 +491,6 @@ def _exit_with_error(error: DkvError | ActorCrashError, log_format: str = "text"
     code = getattr(error, "exit_code", ExitCode.MISCONFIGURED) if is_expected else 1
     sys.stdout.flush()
     if log_format == "json":
-        from dkv_actors.runtime.logger import log_event
-
         log_event("error", "fatal", str(error))
     else:
         sys.stderr.write(f"dkv: {printable_lines(redact(str(error)))}\n")

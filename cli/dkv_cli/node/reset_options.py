@@ -18,6 +18,7 @@ from dkv_services.certs.revocation_file import (
     read_revocation_file,
 )
 from dkv_services.restore.source import VerifiedBackup
+lazy from dkv_services.admin.access_reset import build_reset_rules, plan_reset
 
 
 def reset_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -43,9 +44,6 @@ class AccessReset(NamedTuple):
 
     def confirm_and_apply(self, backup: VerifiedBackup) -> VerifiedBackup:
         """Return the backup with its rules reset. Raise `CommandError` if the user declines."""
-        # This loads the client, which would slow down --help.
-        from dkv_services.admin.access_reset import build_reset_rules, plan_reset
-
         plan = plan_reset(unpack_access(backup.summary.header.access), self.records)
         confirm_reset(plan, "the restored cluster", yes=self.yes)
         return backup.with_access(build_reset_rules(self.records))

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import click
 
@@ -21,9 +21,8 @@ from dkv_actors.core.raft.settings import RETENTION, LogRetention, RaftSettings
 from dkv_actors.core.timing import Timing
 from dkv_actors.runtime.settings import CertificateFiles, Settings
 from dkv_cli.node.addresses import NodeAddresses, parse_initial_cluster
-
-if TYPE_CHECKING:
-    from dkv_actors.runtime.etcd_port.supervisor import ChildSpec
+lazy from dkv_actors.runtime.etcd_port.supervisor import ChildSpec
+lazy from dkv_cli.node.etcd_options import build_child_spec
 
 # The option for each field of `CertificateFiles`, in order, and its default file name in --certs.
 CERTIFICATE_OPTIONS = {
@@ -106,8 +105,6 @@ def build_etcd_spec(
 ) -> ChildSpec | None:
     """Describe the etcd port, or return None if that is disabled."""
     if params["listen_etcd"].strip():
-        from dkv_cli.node.etcd_options import build_child_spec
-
         return build_child_spec(params, settings)
     for name in sorted(explicit):
         if "etcd" in name and "listen_etcd" not in explicit:

@@ -6,17 +6,15 @@ Each class delegates to its asynchronous counterpart on the client's background 
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from dkv._compat.gevent import LossEvent, callback_starter
 from dkv._errors import DkvError
 from dkv.client._engine.calls import check_on_lost
 from dkv.client._results import Event
-
-if TYPE_CHECKING:
-    from dkv.client._blocking.background_thread import BackgroundRunner
-    from dkv.client._lease import AsyncLease
-    from dkv.client._watch import AsyncWatch
+lazy from dkv.client._blocking.background_thread import BackgroundRunner
+lazy from dkv.client._lease import AsyncLease
+lazy from dkv.client._watch import AsyncWatch
 
 
 class Watch:

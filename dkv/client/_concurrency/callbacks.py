@@ -9,13 +9,10 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
-from typing import TYPE_CHECKING
+lazy import logging
 
 from dkv._compat.forks import register_fork_handler
 from dkv._compat.gevent import callback_starter, thread_id, unpatched
-
-if TYPE_CHECKING:
-    from logging import Logger
 
 # The levels of `logging`. Importing that module would slow down the start of every `dkvctl`.
 DEBUG = 10
@@ -88,8 +85,6 @@ class ClientLog:
 
 
 @cache
-def client_logger() -> Logger:
+def client_logger() -> logging.Logger:
     """Return the client's logger. `logging` loads slowly, and most commands never need it."""
-    import logging
-
     return logging.getLogger("dkv.client")

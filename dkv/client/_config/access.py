@@ -6,7 +6,8 @@ from typing import Any
 
 from dkv._input.variable_names import TARGET_SETTINGS
 from dkv._security.files import export_copies, import_copies
-from dkv.client._config.bundle import BundleText, text_or_path
+lazy from dkv.client._config.bundle import BundleText, text_or_path
+lazy from dkv.client._config.target import find_for_client
 
 _FILE_ARGUMENTS = ("bundle", "cert", "key", "cacert")
 
@@ -25,9 +26,6 @@ class ClusterAccess:
     def __init__(self, client_options: Mapping[str, Any]) -> None:
         options = dict(client_options)
         if not any(map(options.get, ("endpoints", "insecure", *_FILE_ARGUMENTS))):
-            # Import lazily, because most programs pass their endpoints explicitly.
-            from dkv.client._config.target import find_for_client
-
             options |= find_for_client()._asdict()
         endpoints = options.get("endpoints") or ()
         values = {

@@ -38,6 +38,7 @@ from dkv.client._engine.connections import NodeSockets, describe_socket_error
 from dkv.client._engine.grouping import Call, DoneCallback
 from dkv.client._engine.node_socket import HANDSHAKE_CUT_OFF, KEY_REFUSED, KEY_RENEWED
 from dkv.client._engine.retries import RetryEngine
+lazy from dkv.client._config.target import find_for_client
 
 _MAX_REPLY_BYTES = 4 * MAX_VALUE_BYTES  # One watch event can hold two values.
 # This allows for the addresses of both current and former members.
@@ -91,9 +92,6 @@ class Engine:
         if not insecure and all(
             argument is None for argument in (endpoints, cert, key, cacert, bundle)
         ):
-            # Import lazily, because most programs pass their endpoints explicitly.
-            from dkv.client._config.target import find_for_client
-
             # Use the cluster and credentials that the environment selects.
             target = find_for_client()
             self.default_endpoints = target.endpoints

@@ -17,6 +17,7 @@ import itertools
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable
+from traceback import clear_frames
 from typing import NamedTuple
 
 import zmq
@@ -168,10 +169,7 @@ class NodeSocket:
         except BaseException as error:
             # A signal handler may raise just after a socket was created, as on Ctrl-C. The
             # traceback's frames then keep that socket open, and terminating the context would wait
-            # for it forever. Clearing the frames frees the socket. The import is lazy to keep
-            # startup fast.
-            from traceback import clear_frames
-
+            # for it forever. Clearing the frames frees the socket.
             clear_frames(error.__traceback__)
             raise
         self._last_event = 0

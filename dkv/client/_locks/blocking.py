@@ -6,7 +6,7 @@ Each class delegates to its asynchronous counterpart on the client's background 
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, Self
+from typing import Protocol, Self
 
 from dkv._compat.gevent import LossEvent, callback_starter
 from dkv._protocol.results import Item
@@ -15,11 +15,9 @@ from dkv.client._engine.calls import Key, check_on_lost
 from dkv.client._locks.guard import guard
 from dkv.client._locks.misuse import NotAPermit
 from dkv.client._txn import Compare
-
-if TYPE_CHECKING:
-    from dkv.client._locks.lock import AsyncElection, AsyncLeaderChanges, AsyncLock
-    from dkv.client._locks.lock_permit import AsyncLeaderPermit
-    from dkv.client._locks.permit import AsyncBaseLock, AsyncPermit
+lazy from dkv.client._locks.lock import AsyncElection, AsyncLeaderChanges, AsyncLock
+lazy from dkv.client._locks.lock_permit import AsyncLeaderPermit
+lazy from dkv.client._locks.permit import AsyncBaseLock, AsyncPermit
 
 
 class _Runner(Protocol):

@@ -14,6 +14,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import IO, Any, Self
 
+lazy import pyrage
+
 from dkv._errors import Misconfigured
 from dkv._extras import require_backup_extra
 from dkv._host.files import input_name, open_input
@@ -47,8 +49,6 @@ class WrongIdentityError(DecryptionError):
 
 def _pyrage() -> ModuleType:
     require_backup_extra("backup encryption", "pyrage")
-    import pyrage
-
     module: ModuleType = pyrage
     return module
 

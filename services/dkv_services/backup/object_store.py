@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import IO, NamedTuple, Protocol
+lazy from urllib.request import url2pathname
 
 from dkv._errors import DkvError, Misconfigured
 from dkv_services.tool_errors import AccessDeniedError, UnreachableError
@@ -134,8 +135,6 @@ def parse_url(url: str) -> BucketUrl | Path:
 
 
 def _parse_file_url(host: str, path: str) -> Path:
-    from urllib.request import url2pathname  # This import is slow.
-
     if host not in ("", "localhost") or not path:
         raise Misconfigured("a file URL needs an absolute path; use the form file:///var/backups")
     return Path(url2pathname("/" + path.lstrip("/")))

@@ -6,6 +6,7 @@ from pathlib import Path
 from dkv._extras import require_backup_extra
 from dkv_services.backup.directory_store import DirectoryStore
 from dkv_services.backup.object_store import ObjectStore, parse_url
+lazy from dkv_services.backup.bucket_store import BucketStore
 
 
 def open_store(url: str, on_wait: Callable[[str], None] | None = None) -> ObjectStore:
@@ -23,8 +24,6 @@ def open_store(url: str, on_wait: Callable[[str], None] | None = None) -> Object
     if isinstance(location, Path):
         return DirectoryStore(location)
     require_backup_extra(f"access to {location.scheme}:// URLs", "obstore")
-    from dkv_services.backup.bucket_store import BucketStore
-
     return BucketStore(location, on_wait=on_wait)
 
 

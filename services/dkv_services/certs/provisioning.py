@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from dkv._extras import missing_extra
 from dkv._host.clock import now_ms
@@ -20,9 +19,7 @@ from dkv_services.certs.directory import (
     ensure_cluster_certificates,
 )
 from dkv_services.certs.revocation_file import describe_skipped
-
-if TYPE_CHECKING:
-    from dkv_services.certs.x509_files import X509Issuer
+lazy from dkv_services.certs.x509_files import X509Issuer
 
 
 def provision_cluster(

@@ -1,6 +1,7 @@
 """Report external programs that are missing or cannot be executed."""
 
 import os
+lazy from shutil import which
 
 from dkv_services.tool_errors import ProgramNotFoundError, ProgramStartError
 
@@ -16,9 +17,6 @@ def check_program(name: str, not_found_hint: str) -> None:
         ProgramNotFoundError: The program does not exist.
         ProgramStartError: The program is not executable.
     """
-    # Imported lazily to keep startup fast: even `dkvctl get` loads this module.
-    from shutil import which
-
     if which(name, os.F_OK) is None:
         raise ProgramNotFoundError(f"{name}: command not found; {not_found_hint}")
     if which(name) is None:

@@ -29,6 +29,7 @@ from dkv_actors.core.cluster.discovery import NodeInfo, Stage
 from dkv_actors.core.raft.configuration import Configuration, unpack_configuration
 from dkv_actors.runtime.process.joining import Answers, JoinPendingError
 from dkv_actors.runtime.settings import Settings
+lazy from dkv.client._sync_client import NodeClient
 
 _TIMEOUT_S = 5.0
 _STRAGGLER_TIMEOUT_S = 0.5  # How long to wait for the next answer once a peer has offered a state.
@@ -146,9 +147,6 @@ def _ask_peer(contact: Address, credentials: PeerCredentials | None) -> NodeInfo
 def _request(
     op: ops.Operation, contacts: Sequence[Address], credentials: PeerCredentials | None
 ) -> Any:
-    # Imported lazily, because most starts do not join.
-    from dkv.client._sync_client import NodeClient
-
     endpoints = [str(address) for address in contacts]
     security: dict[str, Any] = credentials._asdict() if credentials else {"insecure": True}
     pin = isinstance(op, ops.JoinInfo)  # Each peer must answer for itself.

@@ -22,7 +22,6 @@ import time
 from contextlib import closing, suppress
 from functools import cache, partial
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -61,10 +60,9 @@ from dkv_actors.runtime.settings import Settings, check_settings
 from dkv_actors.runtime.storage import archive
 from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_actors.runtime.storage.errors import storage_error, storage_errors
-
-if TYPE_CHECKING:
-    from dkv_actors.runtime.monitoring.http_server import HttpServer
-    from dkv_actors.runtime.monitoring.metrics import MetricsCollector
+lazy from dkv_actors.runtime.etcd_port.metrics import Measurements
+lazy from dkv_actors.runtime.monitoring.http_server import HttpServer
+lazy from dkv_actors.runtime.monitoring.metrics import MetricsCollector, MetricSources
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _STOP_ORDER = (Local.GATEWAY, Local.CONSENSUS, Local.STATE_MACHINE, Local.LOG)
@@ -326,16 +324,11 @@ class Node:
         """Start the HTTP server for probes and metrics, if it is configured."""
         if self._settings.metrics is None:
             return None
-        from dkv_actors.runtime.monitoring.http_server import HttpServer
-
         server = HttpServer(self._settings.metrics, render=lambda: b"", check=self._startup_check)
         server.start()
         return server
 
     def _create_collector(self) -> MetricsCollector:
-        from dkv_actors.runtime.etcd_port.metrics import Measurements
-        from dkv_actors.runtime.monitoring.metrics import MetricsCollector, MetricSources
-
         def measure_etcd() -> Measurements:
             assert self._etcd is not None
             calls = self._child.call_stats if self._child else []

@@ -19,6 +19,7 @@ from dkv_cli.output import print_note, print_result
 from dkv_cli.prompts import prompt_secret, read_secret_line
 from dkv_services.admin.access_rules import find_user
 from dkv_services.etcd.limits import MAX_PASSWORD_BYTES
+lazy from dkv_services.etcd.auth.passwords import hash_password
 
 
 @click.group(name="user", cls=CtlGroup)
@@ -129,10 +130,6 @@ def _warn_if_insecure(global_options: GlobalOptions) -> None:
 
 def _read_and_hash_password() -> str:
     """Read a new password from the terminal or standard input, and return its hash."""
-    from dkv_services.etcd.auth.passwords import (
-        hash_password,  # Imported lazily, because it loads asyncio.
-    )
-
     if sys.stdin.isatty():
         text = prompt_secret("New password", repeat=True)
     else:

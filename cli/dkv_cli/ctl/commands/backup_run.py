@@ -21,6 +21,7 @@ from dkv_services.backup.agent.agent import AgentSettings, BackupAgent
 from dkv_services.backup.download import ProgressCallback
 from dkv_services.backup.stores import open_destination
 from dkv_services.formatting.text import format_count
+lazy from dkv_services.backup.agent.metrics import serving_metrics
 
 
 @click.command(cls=CtlCommand)
@@ -105,8 +106,6 @@ def run(
         executor = stack.enter_context(ThreadPoolExecutor(1))
         agent = BackupAgent(kv, store, settings, executor, show_progress=_show_progress)
         if metrics_address:
-            from dkv_services.backup.agent.metrics import serving_metrics  # This import is slow.
-
             address = parse_address(metrics_address, "--metrics-address", needs_host=False)
             stack.enter_context(serving_metrics(address, agent.status))
         logger.info("backing up to %s, %s", store.url, "encrypted" if recipients else "unencrypted")

@@ -9,7 +9,6 @@ import stat
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -21,9 +20,7 @@ from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import complete_advice, print_note
 from dkv_cli.parameter_types import FILE, IDENTIFIER
-
-if TYPE_CHECKING:
-    from dkv_services.dashboard.server import DashboardOptions
+lazy from dkv_services.dashboard.server import DashboardOptions
 
 _DEFAULT_LISTEN_ADDRESS = "127.0.0.1:8080"
 _MIN_SECRET_LENGTH = 16

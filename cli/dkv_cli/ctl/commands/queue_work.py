@@ -9,6 +9,7 @@ from dkv.recipes._work_queue.processes.options import DEFAULT_TTL_S, ProcessOpti
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.log_output import logging_to_stderr
 from dkv_cli.parameter_types import COUNT, DURATION, KEY, TTL, Duration, Size
+lazy from dkv.recipes._work_queue.processes.run import check_platform, run_worker
 
 # No Python process is smaller, so a lower limit is a number without its unit.
 _MIN_MEMORY_BYTES = 2**20
@@ -111,9 +112,6 @@ def work(global_options: GlobalOptions, /, names: tuple[bytes, ...], **values: A
     Example:
       dkvctl queue work urgent emails --handler shop.jobs:handle --processes 4
     """
-    # Imported lazily, because the other queue commands start no processes.
-    from dkv.recipes._work_queue.processes.run import check_platform, run_worker
-
     check_platform()  # On Windows, a missing cluster is the lesser problem.
     own = {name: values.pop(name) for name in ProcessOptions._fields if name in values}
     with logging_to_stderr("dkv.client"), logging_to_stderr("dkv.recipes", logging.INFO):

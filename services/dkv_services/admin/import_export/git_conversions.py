@@ -18,6 +18,7 @@ import re
 from collections.abc import Iterable
 from functools import cached_property
 from typing import NamedTuple
+lazy from tempfile import TemporaryDirectory
 
 from dkv._git.command import Git
 from dkv_services.admin.import_export.git_index import GitIndex, IndexEntry, advise, split
@@ -176,8 +177,6 @@ class Conversions:
     @cached_property
     def _shared_attributes(self) -> dict[str, Attributes]:
         """Those from .gitattributes alone. Only another repository leaves out `info/attributes`."""
-        from tempfile import TemporaryDirectory  # It is rarely needed, and slow to load.
-
         git = self._index.git
         top = os.fsdecode(git.run("rev-parse", "--show-toplevel"))
         with TemporaryDirectory() as empty:

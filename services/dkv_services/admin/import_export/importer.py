@@ -19,7 +19,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterable, Iterable, Iterator
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dkv._errors import Code
 from dkv._host.files import FileError
@@ -40,10 +40,8 @@ from dkv_services.admin.import_export.source_items import (
     SourceItem,
 )
 from dkv_services.formatting.text import format_count
-
-if TYPE_CHECKING:
-    from dkv_services.admin.import_export.queue_importer import QueueImporter
-    from dkv_services.admin.import_export.queue_source import QueueCollector
+lazy from dkv_services.admin.import_export.queue_importer import QueueImporter, QueueImportOptions
+lazy from dkv_services.admin.import_export.queue_source import QueueCollector
 
 # No member's value limit is lower, so a value that a member may reject is a batch of its own.
 _MAX_BATCH_BYTES = MAX_MESSAGE_BYTES
@@ -255,19 +253,12 @@ class Importer:
         if b"/." not in item.key:
             return False
         if self._collector is None:
-            from dkv_services.admin.import_export.queue_source import QueueCollector
-
             self._collector = QueueCollector()
         return self._collector.take(item)
 
     async def _import_queues(
         self, client: AsyncClient, collector: QueueCollector, tasks: asyncio.TaskGroup
     ) -> None:
-        from dkv_services.admin.import_export.queue_importer import (
-            QueueImporter,
-            QueueImportOptions,
-        )
-
         found = collector.finish(self._source.mapping if self._source else KeyMapping())
         self._set_aside_count -= len(found.dead_letter_names)
         for batch in _split_into_batches(found.dead_letter_names):

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from nacl.exceptions import CryptoError
 from nacl.pwhash import argon2id
 from nacl.signing import SigningKey
+lazy import bcrypt
 
 from dkv._limits import MIB
 from dkv._protocol.access import User
@@ -235,8 +236,6 @@ def _pick_next_job(jobs: dict[_SharedCheck, None]) -> _SharedCheck:
 
 
 def _hash_for_etcd(password_bytes: bytes) -> str:
-    import bcrypt  # Imported lazily, because dkvctl uses this module only for Argon2.
-
     if len(password_bytes) > _BCRYPT_MAX_BYTES:
         return hash_password(password_bytes.decode())
     return bcrypt.hashpw(password_bytes, bcrypt.gensalt(_BCRYPT_COST, b"2a")).decode()
@@ -253,8 +252,6 @@ def _is_usable(password_hash: str) -> bool:
 
 def _verify(password_bytes: bytes, password_hash: str) -> bool:
     if is_bcrypt_hash(password_hash):
-        import bcrypt  # Imported lazily, because dkvctl uses this module only for Argon2.
-
         try:
             return bcrypt.checkpw(password_bytes[:_BCRYPT_MAX_BYTES], password_hash.encode())
         except ValueError:  # The salt is malformed.

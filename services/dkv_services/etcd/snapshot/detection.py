@@ -5,6 +5,7 @@ from typing import IO
 from dkv._extras import require_protobuf
 from dkv_services.backup.file_format import BackupReader, BackupSource
 from dkv_services.etcd.snapshot.bolt import has_bolt_magic
+lazy from dkv_services.etcd.snapshot.reader import SnapshotReader
 
 
 def open_backup(file: IO[bytes], name: str, skip_hash_check: bool = False) -> BackupSource:
@@ -21,6 +22,4 @@ def open_backup(file: IO[bytes], name: str, skip_hash_check: bool = False) -> Ba
     if not (file.seekable() and has_bolt_magic(file)):
         return BackupReader(file, name)
     require_protobuf("reading an etcd snapshot")
-    from dkv_services.etcd.snapshot.reader import SnapshotReader
-
     return SnapshotReader(file, name, skip_hash_check)
