@@ -242,7 +242,7 @@ def _add_personal_role(access: Access, name: str, permission: RangePermission) -
 
 
 def _delete_role(access: Access, name: str) -> Access:
-    roles = access.roles.copy()
+    roles = dict(access.roles)
     roles.pop(name, None)
     users = (_without_role(user, name) for user in access.users.values())
     return access.replace(users=users, roles=roles)

@@ -79,7 +79,7 @@ class Access:
         """Return a copy with the given attributes, which are not validated."""
         return Access(
             self.users.values() if users is None else users,
-            self.roles.copy() if roles is None else roles,
+            self.roles if roles is None else roles,
             self.revoked if revoked is None else revoked,
             self.auth_enabled if auth_enabled is None else auth_enabled,
         )
