@@ -26,8 +26,9 @@ from dkv import lowlevel
 from dkv._compat.gevent import SharedEvent
 from dkv.client import AsyncClient, Client, Invalid, Misconfigured
 from dkv.recipes import AsyncScheduledRun, AsyncScheduledTask
-from dkv.recipes._base import AsyncBackgroundRecipe, check_count, to_bytes
+from dkv.recipes._base import AsyncBackgroundRecipe, to_bytes
 from dkv.recipes._blocking import run_into_future
+from dkv.recipes._checks import check_count
 from dkv.recipes._scheduled_task.changes import ChangeFeed
 from dkv.recipes._scheduled_task.entry_list import EntryList
 from dkv.recipes._scheduled_task.slots import Slot, Slots

@@ -20,9 +20,10 @@ from dkv.django import TaskAborted, _parent, _task_result
 from dkv.django._backend import Default
 from dkv.django._call import TaskCall, encode, parse_call
 from dkv.django._results import TaskEnding
-from dkv.recipes._base import check_has_run, logger, to_exc_info
-from dkv.recipes._work_queue.dead_letters import INTERRUPTED, Reason, describe_failure
+from dkv.recipes._base import logger
+from dkv.recipes._checks import check_has_run, to_exc_info
 from dkv.recipes._work_queue.processes.child_job import ProcessJob
+from dkv.recipes._work_queue.reason import INTERRUPTED, Reason, describe_failure
 
 _MAX_ENDING_BYTES = 1 * MIB
 # No deployment takes this long, so the task has been removed or renamed.

@@ -12,7 +12,7 @@ from dkv import lowlevel
 from dkv.client import AsyncClient
 from dkv.django._results import ResultWriter
 from dkv.recipes import AsyncJob
-from dkv.recipes._work_queue.dead_letters import Reason
+from dkv.recipes._work_queue.reason import Reason
 from dkv.recipes._work_queue.worker.claim import Claim
 
 NO_ATTEMPT_LEFT = "no attempt left"

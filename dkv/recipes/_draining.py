@@ -19,7 +19,8 @@ from typing import Any, cast
 
 from dkv._compat import timers
 from dkv.client import AsyncClient
-from dkv.recipes._base import AsyncBackgroundRecipe, check_seconds, logger
+from dkv.recipes._base import AsyncBackgroundRecipe, logger
+from dkv.recipes._checks import check_seconds
 
 _MAX_NAMED = 20
 # A task refers to its context, so a strong reference would make a cycle.

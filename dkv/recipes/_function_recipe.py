@@ -14,13 +14,14 @@ from dkv.client import (
     Compare,
 )
 from dkv.lowlevel import BackgroundRunner
-from dkv.recipes._base import AsyncBackgroundRecipe, LoggedFailure, check_has_run, logger
+from dkv.recipes._base import AsyncBackgroundRecipe, LoggedFailure, logger
 from dkv.recipes._blocking import (
     BackgroundRecipe,
     ThreadStarter,
     calling_recipe,
     require_plain_function,
 )
+from dkv.recipes._checks import check_has_run
 
 _SLOW_STOP_WARNING_S = 10.0
 

@@ -34,19 +34,11 @@ from dkv.client import (
     background_work,
 )
 from dkv.lowlevel import BackgroundRunner
-from dkv.recipes._base import (
-    Key,
-    LoggedFailure,
-    RetryPause,
-    check_has_run,
-    logger,
-    to_bytes,
-    to_exc_info,
-    to_text,
-)
+from dkv.recipes._base import Key, LoggedFailure, RetryPause, logger, to_bytes, to_text
 from dkv.recipes._blocking import (
     get_background,
 )
+from dkv.recipes._checks import check_has_run, to_exc_info
 from dkv.recipes._function_recipe import AsyncFunctionRecipe, BaseLeadership, FunctionRecipe
 
 # The limit of the backoff. A run that lasts this long also resets it.

@@ -31,6 +31,7 @@ from dkv._packing import pack
 from dkv._security.certificate import CLIENT_ROLES
 from dkv.client._config.bundle import BundleText, text_or_path
 from dkv.client._config.credentials import CredentialFiles, Credentials, CurveKeys, FilePath
+from dkv.client._config.target import find_for_client
 from dkv.client._connection_state import ConnectionMonitor
 from dkv.client._engine.calls import CallSpec
 from dkv.client._engine.certificate_expiry import warn_about_expiry
@@ -38,7 +39,6 @@ from dkv.client._engine.connections import NodeSockets, describe_socket_error
 from dkv.client._engine.grouping import Call, DoneCallback
 from dkv.client._engine.node_socket import HANDSHAKE_CUT_OFF, KEY_REFUSED, KEY_RENEWED
 from dkv.client._engine.retries import RetryEngine
-lazy from dkv.client._config.target import find_for_client
 
 _MAX_REPLY_BYTES = 4 * MAX_VALUE_BYTES  # One watch event can hold two values.
 # This allows for the addresses of both current and former members.

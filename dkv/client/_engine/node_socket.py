@@ -17,7 +17,6 @@ import itertools
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable
-from traceback import clear_frames
 from typing import NamedTuple
 
 import zmq
@@ -170,7 +169,10 @@ class NodeSocket:
             # A signal handler may raise just after a socket was created, as on Ctrl-C. The
             # traceback's frames then keep that socket open, and terminating the context would wait
             # for it forever. Clearing the frames frees the socket.
-            clear_frames(error.__traceback__)
+            # `traceback.clear_frames` would need an import, which is slow and needs a descriptor.
+            entry = error.__traceback__
+            while entry and (entry := entry.tb_next):
+                entry.tb_frame.clear()
             raise
         self._last_event = 0
         self._needs_new_socket = False

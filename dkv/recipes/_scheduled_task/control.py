@@ -21,12 +21,12 @@ from dkv.recipes._base import (
     TRANSIENT_ERRORS,
     Key,
     RetryPause,
-    check_seconds,
     name_prefix,
     read_now,
     require_async_client,
     to_text,
 )
+from dkv.recipes._checks import check_seconds
 from dkv.recipes._permit import wait_for_change
 from dkv.recipes._scheduled_task.check import DEFAULT_MAX_OVERDUE_S, ScheduleHealth, find_problems
 from dkv.recipes._scheduled_task.keys import CONTROL_MARKER, PAUSES, REQUESTS, RUN_LOCK

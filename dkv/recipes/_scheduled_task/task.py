@@ -35,16 +35,13 @@ from dkv.recipes._base import (
     Key,
     LoggedFailure,
     RetryPause,
-    check_count,
-    check_has_run,
-    check_seconds,
     invoke,
     logger,
     name_prefix,
     read_now,
-    to_exc_info,
     to_text,
 )
+from dkv.recipes._checks import check_count, check_has_run, check_seconds, to_exc_info
 from dkv.recipes._draining import AsyncDrainingRecipe
 from dkv.recipes._function_recipe import AsyncFunctionRecipe, BaseLeadership
 from dkv.recipes._scheduled_task.changes import ChangeFeed

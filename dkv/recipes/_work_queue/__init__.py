@@ -26,6 +26,7 @@ An operator's `cancel` leads from any state to gone. Each transition is one tran
     queue          the methods of producers and workers; blocking has those for `Client`
     producer       the operation that adds a job
     retry_policy   backoff, and the limit on attempts
+    reason         why a job has failed
     dead_letters   what workers record about a failed job
     feature_level  failing clearly on a cluster that is too old
     worker/        claiming and running jobs
@@ -33,19 +34,25 @@ An operator's `cancel` leads from any state to gone. Each transition is one tran
     admin/         the methods of operators
 
 Besides the public classes, the services and the CLI use only the names below, and the process
-worker's `options` and `run`, which the library does not load otherwise.
+worker's `options` and `run`.
 """
 
-from dkv.recipes._work_queue.admin.append import build_append, place_imported
-from dkv.recipes._work_queue.admin.check import DEFAULT_MAX_AGE_S, DEFAULT_MAX_DURATION_S
-from dkv.recipes._work_queue.admin.check import find_problems as find_queue_problems
-from dkv.recipes._work_queue.admin.failures import Failure, sample_failures
-from dkv.recipes._work_queue.admin.listing import list_jobs
-from dkv.recipes._work_queue.admin.methods import DEFAULT_LIMIT
-from dkv.recipes._work_queue.admin.search import QueueScan
-from dkv.recipes._work_queue.admin.status import read_status
-from dkv.recipes._work_queue.feature_level import explain_level, require_level
-from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, hash_name, parse_crashes, parse_due
+lazy from dkv.recipes._work_queue.admin.append import build_append, place_imported
+lazy from dkv.recipes._work_queue.admin.check import DEFAULT_MAX_AGE_S, DEFAULT_MAX_DURATION_S
+lazy from dkv.recipes._work_queue.admin.check import find_problems as find_queue_problems
+lazy from dkv.recipes._work_queue.admin.failures import Failure, sample_failures
+lazy from dkv.recipes._work_queue.admin.listing import list_jobs
+lazy from dkv.recipes._work_queue.admin.methods import DEFAULT_LIMIT
+lazy from dkv.recipes._work_queue.admin.search import QueueScan
+lazy from dkv.recipes._work_queue.admin.status import read_status
+lazy from dkv.recipes._work_queue.feature_level import explain_level, require_level
+lazy from dkv.recipes._work_queue.keys import (
+    JobKeys,
+    QueueKeys,
+    hash_name,
+    parse_crashes,
+    parse_due,
+)
 
 __all__ = [
     "DEFAULT_LIMIT",

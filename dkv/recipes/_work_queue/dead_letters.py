@@ -5,58 +5,24 @@ move, a reason could take the place of the job's claim in the quota's margin, an
 """
 
 import asyncio
-import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from traceback import walk_tb
-from types import FrameType
 
 import msgspec
-from msgspec import Struct
 from msgspec.structs import asdict
 
 from dkv._stored_json import decode_or_none
 from dkv.client import AsyncClient, Do, If, RequestError
 from dkv.recipes._base import TRANSIENT_ERRORS, is_out_of_space, to_bytes, to_text
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, hash_name
+from dkv.recipes._work_queue.reason import (
+    INTERRUPTED,
+    Reason,
+    escape_surrogates,
+)
 
-INTERRUPTED = "interrupted"
-RETRY_CALLED = "retry called"
-FAIL_CALLED = "fail called"
 # The reason of a retry sorts before this, because its first field is `attempt`.
 _FIRST_LETTERS_REASON = b'{"b'
-_MAX_LOCATION_LENGTH = 300
-
-
-class Reason(Struct, frozen=True):
-    """Why a job's last attempt has failed. It is stored as JSON.
-
-    It lacks the exception's message, which may quote a secret.
-
-    Attributes:
-        error: The name of the exception's type, `INTERRUPTED`, `RETRY_CALLED` or `FAIL_CALLED`.
-        location: The file, line and function that raised the exception, outside libraries if
-            possible.
-        host: The worker's host name and process id. It is empty if that is not known.
-        time_ms: The Unix time at which the job became a dead letter, or 0 for a retry. For a job
-            that is postponed without an attempt, it is the time from which that has waited.
-    """
-
-    error: str = ""
-    location: str = ""
-    host: str = ""
-    time_ms: int = 0
-
-
-def describe_failure(error: BaseException) -> Reason:
-    """Return the part of a reason that an exception knows, without keeping its frames alive."""
-    location = own_location = ""
-    for frame, line in walk_tb(error.__traceback__):
-        location = f"{frame.f_code.co_filename}:{line} in {frame.f_code.co_name}"
-        if not _is_in_library(frame):
-            own_location = location
-    location = own_location or location
-    return Reason(_printable(type(error).__name__), _printable(location[-_MAX_LOCATION_LENGTH:]))
 
 
 def parse_reason(value: bytes) -> Reason:
@@ -82,7 +48,7 @@ async def read_crash_reason(kv: AsyncClient, job: JobKeys, revision: int) -> Rea
     with suppress(RequestError):
         count = await kv.get(job.attempts, revision=revision)
         if count and (claim := await kv.get(job.claim, revision=count.mod_revision)):
-            return Reason(INTERRUPTED, host=_printable(to_text(claim.value or b"")))
+            return Reason(INTERRUPTED, host=escape_surrogates(to_text(claim.value or b"")))
     return Reason(INTERRUPTED)
 
 
@@ -122,14 +88,3 @@ async def register_queue(kv: AsyncClient, queue: QueueKeys, dead_letters: QueueK
         key = queue.dead_letter_names + hash_name(dead_letters.name)
         with suppress(RequestError):
             await kv.txn([If.absent(key)], [Do.put(key, to_bytes(dead_letters.name))])
-
-
-def _is_in_library(frame: FrameType) -> bool:
-    package = str(frame.f_globals.get("__name__")).partition(".")[0]
-    is_installed = "site-packages" in frame.f_code.co_filename
-    return is_installed or package == "dkv" or package in sys.stdlib_module_names
-
-
-def _printable(text: str) -> str:
-    """Escape the surrogates of a file name, which JSON cannot hold."""
-    return text.encode(errors="backslashreplace").decode()

@@ -6,7 +6,8 @@ from typing import Self
 
 from dkv import lowlevel
 from dkv.client import AsyncClient, Code, Compare, Do, Invalid, Outcome, Page, Uncertain
-from dkv.recipes._base import Key, check_seconds, to_text
+from dkv.recipes._base import Key, to_text
+from dkv.recipes._checks import check_seconds
 from dkv.recipes._work_queue.feature_level import require_level
 from dkv.recipes._work_queue.keys import MAX_DUE_MS, QueueKeys, encode_due, hash_name
 

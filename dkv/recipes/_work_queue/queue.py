@@ -9,15 +9,8 @@ from typing import overload
 
 from dkv._compat import timers
 from dkv.client import AsyncClient, Do, Unavailable
-from dkv.recipes._base import (
-    TRANSIENT_ERRORS,
-    Key,
-    RetryPause,
-    check_count,
-    check_seconds,
-    require_async_client,
-    to_bytes,
-)
+from dkv.recipes._base import TRANSIENT_ERRORS, Key, RetryPause, require_async_client, to_bytes
+from dkv.recipes._checks import check_count, check_seconds
 from dkv.recipes._work_queue.admin.methods import AsyncQueueAdmin
 from dkv.recipes._work_queue.feature_level import explain_level
 from dkv.recipes._work_queue.keys import QueueKeys

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from dkv.client import Code, Invalid
-from dkv.recipes._base import check_seconds
+from dkv.recipes._checks import check_seconds
 from dkv.recipes._work_queue.keys import QueueKeys
 
 _MAX_DOUBLINGS = 64  # Keeps the delay within the range of a float.

@@ -12,7 +12,7 @@ from dkv._limits import DEFAULT_VALUE_BYTES, MAX_IMPLICIT_KEYS, SECOND
 from dkv.client import Code, LeaseLost, Uncertain
 from dkv.django._parent import Fail, Finish, GiveUp, Postpone, WorkerParent, WorkerSettings
 from dkv.recipes import AsyncJob
-from dkv.recipes._work_queue.dead_letters import Reason
+from dkv.recipes._work_queue.reason import Reason
 from dkv_actors.core.kv.retention import StorageLimits
 from tests.simulation.recipes.queue_scene import QueueScene, create_scene, expect_error
 

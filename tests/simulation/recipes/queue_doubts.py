@@ -14,7 +14,7 @@ from typing import Any
 from dkv._limits import MS, SECOND
 from dkv.client import Code, Do, LeaseLost, Uncertain
 from dkv.recipes import AsyncJob
-from dkv.recipes._work_queue.dead_letters import Reason
+from dkv.recipes._work_queue.reason import Reason
 from tests.simulation.recipes.queue_scene import (
     Handler,
     QueueScene,

@@ -8,8 +8,9 @@ from msgspec import Struct
 from dkv._stored_json import decode_or_none
 from dkv.client import AsyncClient, Page
 from dkv.recipes._base import to_text
-from dkv.recipes._work_queue.dead_letters import Reason, parse_reason
+from dkv.recipes._work_queue.dead_letters import parse_reason
 from dkv.recipes._work_queue.keys import QueueKeys
+from dkv.recipes._work_queue.reason import Reason
 
 # Reasons are sorted by id, so all would have to be read to be sure of the latest.
 SAMPLE_SIZE = 100

@@ -9,8 +9,9 @@ from dkv._unix_time import from_unix_ms
 from dkv.client import Item
 from dkv.recipes._base import to_text
 from dkv.recipes._work_queue.admin.view import seconds_since
-from dkv.recipes._work_queue.dead_letters import INTERRUPTED, Reason, parse_reason
+from dkv.recipes._work_queue.dead_letters import parse_reason
 from dkv.recipes._work_queue.keys import MAX_DUE_MS, WAITING_CLAIM, JobKeys, QueueKeys
+from dkv.recipes._work_queue.reason import INTERRUPTED, Reason
 
 JobState = Literal["running", "waiting", "delayed", "dead"]
 

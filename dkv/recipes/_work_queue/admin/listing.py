@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from dkv.client import AsyncClient, Code, Invalid, Item
 from dkv.lowlevel import KeyRange
-from dkv.recipes._base import check_count
+from dkv.recipes._checks import check_count
 from dkv.recipes._work_queue.admin.job_info import (
     JobInfo,
     JobState,

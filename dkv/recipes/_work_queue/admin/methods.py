@@ -8,7 +8,8 @@ from dkv._errors import before_write
 from dkv._limits import INT_MAX
 from dkv._pause import Pause
 from dkv.client import AsyncClient, Code, Invalid
-from dkv.recipes._base import Key, check_count, check_seconds, read_now, to_bytes
+from dkv.recipes._base import Key, read_now, to_bytes
+from dkv.recipes._checks import check_count, check_seconds
 from dkv.recipes._work_queue.admin.bulk import JobReport
 from dkv.recipes._work_queue.admin.cancel import cancel_jobs
 from dkv.recipes._work_queue.admin.check import (

@@ -21,6 +21,7 @@ the middle of a message would freeze the parent.
     messages     what a parent and a child tell each other
     child_main   the child's program
     child_job    the job that a handler receives
+    child_path   keeps the project's files from replacing the modules that dkv imports
 
 A job can outlive its claim while the whole machine or container is frozen. The programs that a
 handler has started also survive if the guard is killed together with the parent, as by `pkill -9 -f

@@ -12,7 +12,6 @@ from dkv._compat import timers
 from dkv._text.escaping import printable
 from dkv.client import AsyncClient
 from dkv.recipes._base import logger
-from dkv.recipes._work_queue.dead_letters import Reason
 from dkv.recipes._work_queue.processes.child import Child
 from dkv.recipes._work_queue.processes.errors import JobKilled, ProcessCrashed, TimeLimitExceeded
 from dkv.recipes._work_queue.processes.messages import (
@@ -23,6 +22,7 @@ from dkv.recipes._work_queue.processes.messages import (
     Run,
     Succeeded,
 )
+from dkv.recipes._work_queue.reason import Reason
 from dkv.recipes._work_queue.worker.claim import Claim
 from dkv.recipes._work_queue.worker.job import AsyncJob
 
@@ -183,6 +183,8 @@ class Attempt:
     async def _carry_out(self, call: JobCall) -> object:
         job, argument = self.job, call.argument
         match call.method:
+            case "ack" if argument == b"":
+                await job.ack()
             case "ack" if isinstance(argument, bytes):
                 await job.ack(*lowlevel.unpack_transaction(argument)[1])
             case "ack":  # The child could not encode its arguments, so this must fail.

@@ -1,14 +1,12 @@
 """`ProcessJob`: what a handler receives in a child process."""
 
-import asyncio
-import json
 import threading
 from typing import Any
+lazy import asyncio
+lazy import json
 
-from dkv import lowlevel
 from dkv._compat.process_identity import current_process
-from dkv.client import Compare, Do, LeaseLost
-from dkv.recipes._work_queue.dead_letters import FAIL_CALLED, Reason, describe_failure
+from dkv.client import LeaseLost
 from dkv.recipes._work_queue.processes.errors import JobKilled
 from dkv.recipes._work_queue.processes.messages import (
     Announce,
@@ -18,6 +16,9 @@ from dkv.recipes._work_queue.processes.messages import (
     Succeeded,
 )
 from dkv.recipes._work_queue.processes.options import check_time_limit
+from dkv.recipes._work_queue.reason import FAIL_CALLED, Reason, describe_failure
+lazy from dkv import lowlevel
+lazy from dkv.client import Compare, Do
 
 
 class ProcessJob:
@@ -70,7 +71,7 @@ class ProcessJob:
     def ack(self, *operations: Do) -> Any:
         """Acknowledge the job, and commit `operations` with that, as `Job.ack` does."""
         try:
-            packed = lowlevel.pack_transaction(then=operations)
+            packed = lowlevel.pack_transaction(then=operations) if operations else b""
         except Exception as error:
             # The parent must see the call fail, or it would acknowledge the job without the writes.
             try:

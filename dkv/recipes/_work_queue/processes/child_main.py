@@ -1,22 +1,23 @@
 """The program of a child: import the application, and then run the jobs that the parent sends."""
 
-import asyncio
 import inspect
 import io
+import logging
 import pkgutil
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
+lazy import asyncio
 
 from dkv._compat.process_identity import current_process
 from dkv._errors import Misconfigured
 from dkv._host.platforms import call_after_fork, exit_at_once
 from dkv._host.resources import measure_resident_bytes
 from dkv._host.signals import leave_stopping_to_parent
-from dkv.recipes._base import check_has_run, logger, to_exc_info
-from dkv.recipes._work_queue.dead_letters import Reason, describe_failure
+from dkv.recipes._checks import check_has_run, to_exc_info
 from dkv.recipes._work_queue.processes.child_job import ProcessJob
+from dkv.recipes._work_queue.processes.child_path import set_module_path
 from dkv.recipes._work_queue.processes.messages import (
     Finished,
     ParentChannel,
@@ -26,6 +27,9 @@ from dkv.recipes._work_queue.processes.messages import (
     StartFailed,
 )
 from dkv.recipes._work_queue.processes.options import ProcessOptions
+from dkv.recipes._work_queue.reason import Reason, describe_failure
+
+logger = logging.getLogger("dkv.recipes")
 
 
 def main(channel_fd: int) -> None:
@@ -38,7 +42,7 @@ def main(channel_fd: int) -> None:
     with suppress(EOFError, ConnectionError):
         start = channel.receive()
         assert isinstance(start, Start)
-        sys.path[:] = start.module_path
+        set_module_path(start.module_path)
         start.cluster.install()
         try:
             runner = _JobRunner(channel, start.options)

@@ -13,18 +13,18 @@
 Each message is a pickle after its length. A job's value stays bytes, and is never unpickled.
 """
 
-import asyncio
 import pickle
 import socket
 import struct
 import threading
 from typing import Any, Literal, NamedTuple
+lazy import asyncio
 
 from dkv._host.platforms import exit_at_once
-from dkv.lowlevel import ClusterAccess
-from dkv.recipes._work_queue.dead_letters import Reason
 from dkv.recipes._work_queue.processes.errors import JobKilled
 from dkv.recipes._work_queue.processes.options import ProcessOptions
+from dkv.recipes._work_queue.reason import Reason
+lazy from dkv.lowlevel import ClusterAccess
 
 _LENGTH = struct.Struct("I")
 
@@ -36,7 +36,7 @@ class Start(NamedTuple):
 
     options: ProcessOptions
     module_path: list[str]
-    cluster: ClusterAccess
+    cluster: "ClusterAccess"  # noqa: UP037 (without quotes, this would import `lowlevel`)
 
 
 class Ready(NamedTuple):

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from dkv._text.escaping import quote_key
 from dkv.client import Code, Invalid
-from dkv.recipes._base import check_count, check_seconds
+from dkv.recipes._checks import check_count, check_seconds
 
 # An outage that outlasts the TTL kills the running jobs, so it is longer than that of `WorkQueue`.
 DEFAULT_TTL_S = 30.0

@@ -11,7 +11,6 @@ from contextlib import suppress
 from dkv._compat import timers
 from dkv.client import Do
 from dkv.recipes._base import LoggedFailure, logger
-from dkv.recipes._work_queue.dead_letters import Reason
 from dkv.recipes._work_queue.processes.ack_gate import AckGate
 from dkv.recipes._work_queue.processes.attempt import Answer, Attempt, NoFailure
 from dkv.recipes._work_queue.processes.child import Child
@@ -19,6 +18,7 @@ from dkv.recipes._work_queue.processes.errors import JobKilled
 from dkv.recipes._work_queue.processes.messages import Finished, Start
 from dkv.recipes._work_queue.processes.pool import ChildPool, ChildSlot
 from dkv.recipes._work_queue.queue import AsyncWorkQueue
+from dkv.recipes._work_queue.reason import Reason
 from dkv.recipes._work_queue.worker.claim import Claim
 from dkv.recipes._work_queue.worker.job import AsyncJob
 from dkv.recipes._work_queue.worker.worker import AsyncWorker

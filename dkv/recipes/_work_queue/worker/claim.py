@@ -16,9 +16,9 @@ from dkv.client import AsyncClient, Compare, Do, If, Outcome, Rejected, RequestE
 from dkv.lowlevel import AllOf, TakenKey
 from dkv.recipes._base import TRANSIENT_ERRORS, RetryPause, is_out_of_space, logger
 from dkv.recipes._work_queue import dead_letters
-from dkv.recipes._work_queue.dead_letters import Reason
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys, parse_crashes
 from dkv.recipes._work_queue.producer import build_unique_put, is_name_free
+from dkv.recipes._work_queue.reason import FAIL_CALLED, RETRY_CALLED, Reason
 from dkv.recipes._work_queue.retry_policy import RetryPolicy
 from dkv.recipes._work_queue.worker.claim_lease import BRIEF_WAIT_S, ClaimLease, start_cleanup
 from dkv.recipes._work_queue.worker.clock import QueueClock
@@ -100,7 +100,7 @@ class Claim:
         self.was_interrupted = job.was_abandoned or count is not None
         self.is_suspect = count not in (None, _INTERRUPTED_ONCE)
         self.crashes = parse_crashes(count)
-        self._failure = Reason(dead_letters.RETRY_CALLED)
+        self._failure = Reason(RETRY_CALLED)
         self.failure: Reason | None = None
         self.lost = lowlevel.AsyncLossEvent()
         self._state = ClaimState.HELD
@@ -297,8 +297,8 @@ class Claim:
         """Count this attempt as failed, and move the job. A `delay` of None makes that final."""
         failures = self.failures + 1
         reason = replace(self._failure, host=lowlevel.default_lock_value(self._kv))
-        if delay is None and reason.error == dead_letters.RETRY_CALLED:
-            reason = replace(reason, error=dead_letters.FAIL_CALLED)
+        if delay is None and reason.error == RETRY_CALLED:
+            reason = replace(reason, error=FAIL_CALLED)
         self.failure = reason
         if delay is None or self.policy.is_exhausted(failures):
             await self._move_to_dead_letters(failures, reason)

@@ -21,7 +21,7 @@ from dkv.client import (
     Uncertain,
 )
 from dkv.recipes._base import TRANSIENT_ERRORS, RetryPause, logger, to_text
-from dkv.recipes._work_queue.dead_letters import describe_failure
+from dkv.recipes._work_queue.reason import describe_failure
 from dkv.recipes._work_queue.retry_policy import check_delay
 from dkv.recipes._work_queue.worker.ack_outcome import read_outcome
 from dkv.recipes._work_queue.worker.claim import Claim

@@ -9,7 +9,7 @@ from typing import Any, Protocol, Self
 from dkv._compat import timers
 from dkv.client import Code, Do, Invalid
 from dkv.lowlevel import BackgroundRunner
-from dkv.recipes._base import LoggedFailure, check_has_run, logger
+from dkv.recipes._base import LoggedFailure, logger
 from dkv.recipes._blocking import (
     BackgroundRecipe,
     ThreadRetry,
@@ -18,6 +18,7 @@ from dkv.recipes._blocking import (
     require_plain_function,
     undo_on_interrupt,
 )
+from dkv.recipes._checks import check_has_run
 from dkv.recipes._work_queue.worker.claim import Claim
 from dkv.recipes._work_queue.worker.claim_lease import BRIEF_WAIT_S
 from dkv.recipes._work_queue.worker.job import AsyncJob, BaseJob

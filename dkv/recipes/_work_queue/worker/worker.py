@@ -20,19 +20,12 @@ from dkv import lowlevel
 from dkv._compat import timers
 from dkv._compat.failures import is_failure
 from dkv.client import Code, Denied, DkvError, Do, Rejected
-from dkv.recipes._base import (
-    TRANSIENT_ERRORS,
-    LoggedFailure,
-    RetryPause,
-    check_count,
-    check_has_run,
-    invoke,
-    logger,
-    to_exc_info,
-)
+from dkv.recipes._base import TRANSIENT_ERRORS, LoggedFailure, RetryPause, invoke, logger
+from dkv.recipes._checks import check_count, check_has_run, to_exc_info
 from dkv.recipes._draining import AsyncDrainingRecipe
-from dkv.recipes._work_queue.dead_letters import describe_failure, register_queue
+from dkv.recipes._work_queue.dead_letters import register_queue
 from dkv.recipes._work_queue.feature_level import explain_level, require_level
+from dkv.recipes._work_queue.reason import describe_failure
 from dkv.recipes._work_queue.worker.claim import Claim
 from dkv.recipes._work_queue.worker.claim_lease import BRIEF_WAIT_S
 from dkv.recipes._work_queue.worker.exchange import JobExchange

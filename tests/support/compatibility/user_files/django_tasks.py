@@ -29,7 +29,7 @@ async def _run_tasks(cluster: MemoryCluster) -> None:
     from dkv.django import _parent
     from dkv.django._call import TaskCall, encode
     from dkv.django._results import TaskEnding
-    from dkv.recipes._work_queue.dead_letters import Reason
+    from dkv.recipes._work_queue.reason import Reason
 
     def finish(**fields: object) -> _parent.Finish:
         return _parent.Finish([encode(TaskEnding(1, WORKER, NOW_S + 1, NOW_S + 2, **fields))])

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from dkv.recipes._base import check_has_run, invoke
+from dkv.recipes._base import invoke
+from dkv.recipes._checks import check_has_run
 from tests.support.waiting import async_wait_until
 from tests.unit.dkv.recipes.either_client import Application, with_either_client
 

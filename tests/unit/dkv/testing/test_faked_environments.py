@@ -55,6 +55,14 @@ with ScheduledTask(kv, "report", runs.put, cron="0 4 * * *", timezone="Asia/Toky
     assert runs.get().due.year > 2024
 cluster.close()
 """
+AFTER_FAKE_FILES = """
+import pyfakefs.fake_filesystem_unittest, pytest
+from dkv import Client, Misconfigured
+
+with pyfakefs.fake_filesystem_unittest.Patcher(), pytest.raises(Misconfigured):
+    Client()
+Client().close()
+"""
 MOCKED_CLOCK = """
 from unittest import mock
 from dkv.testing import MemoryCluster
@@ -191,6 +199,19 @@ def test_examples_of_the_guide_pass(tool: str, tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(CONFTEST.format(tool))
     output = run_python("-m", "pytest", "-p", "dkv.pytest_plugin", directory=tmp_path)
     assert f" {guide.count('def test_')} passed" in output
+
+
+@pytest.mark.ci
+def test_client_finds_the_real_context_after_a_fake_file_system(
+    tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    run_python(
+        "-m",
+        "dkv_cli.ctl.main",
+        *["context", "save", "a", "--endpoint", "127.0.0.1:1", "--insecure"],
+    )
+    run_python("-c", AFTER_FAKE_FILES)
 
 
 def test_library_reads_the_clocks_in_one_module() -> None:
