@@ -4,6 +4,7 @@ The guard is a separate process, so it enforces the deadline even if this proces
 """
 
 import asyncio
+import concurrent.futures.thread  # noqa: F401 (`to_thread` would import it while cleaning up)
 import os
 import signal
 import subprocess

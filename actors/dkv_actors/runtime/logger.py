@@ -14,6 +14,7 @@ import json
 import logging
 import sys
 
+from dkv._compat.tracebacks import preload_traceback_modules
 from dkv._host.clock import monotonic_us
 from dkv._text.escaping import printable
 from dkv._text.redaction import redact
@@ -127,6 +128,7 @@ def configure_logging(node: str, level: str, log_format: str = "text") -> Stderr
     Returns:
         The installed handler.
     """
+    preload_traceback_modules()
     handler = StderrHandler()
     handler.addFilter(RateLimitFilter(_RATE_LIMIT_INTERVAL_S, _reason, _is_unlimited))
     handler.setFormatter(JsonFormatter(node) if log_format == "json" else TextFormatter(node))

@@ -4,6 +4,7 @@ The node starts this process and writes one line of settings to its standard inp
 standard input makes the process shut down.
 """
 
+import _strptime  # noqa: F401 (reading a client's certificate would import it)
 import asyncio
 import gc
 import logging
@@ -13,6 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import bcrypt  # noqa: F401 (a login would import it)
+
+from dkv._compat.tracebacks import preload_traceback_modules
 from dkv._errors import FatalError
 from dkv._host.heap import configure_heap
 from dkv._host.tcp_port import listen
@@ -43,6 +47,7 @@ def main() -> int:
     """Serve until the node requests a shutdown, and return the exit code."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The node handles Ctrl-C, and stops the port.
     configure_logging()
+    preload_traceback_modules()
     line = sys.stdin.buffer.readline()
     if not line:
         return 0

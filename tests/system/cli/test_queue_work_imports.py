@@ -1,5 +1,8 @@
-"""What a child of `dkvctl queue work` imports, when, and from where."""
+"""What `dkvctl queue work` and its children import, when, and from where."""
 
+import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -26,9 +29,9 @@ def handle(job):
 
 @pytest.fixture
 def work(start: Start, kv: Client, memory: MemoryCluster, tmp_path: Path):
-    """A function that runs some jobs, and returns the worker's output."""
+    """A function that runs some jobs, and returns the worker's output and its log."""
 
-    def run(source: str, *values: str, module: str = "shop") -> str:
+    def run(source: str, *values: str, module: str = "shop") -> tuple[str, str]:
         (tmp_path / f"{module}.py").write_text(source)
         queue = WorkQueue(kv, "jobs")
         for value in values:
@@ -39,14 +42,14 @@ def work(start: Start, kv: Client, memory: MemoryCluster, tmp_path: Path):
         process.terminate()
         output, log = process.communicate(timeout=WAIT_TIMEOUT_S)
         assert process.returncode == 0, log.decode()
-        return output.decode()
+        return output.decode(), log.decode()
 
     return run
 
 
 def test_child_loads_neither_the_client_nor_asyncio_for_a_plain_handler(work) -> None:
     source = "import sys\ndef handle(job): job.ack(); print(*sys.modules)"
-    modules = set(work(source, "a").split())
+    modules = set(work(source, "a")[0].split())
     assert modules & {"shop", "asyncio", "zmq", "nacl"} == {"shop"}
 
 
@@ -70,12 +73,32 @@ async def handle(job):
 
 @pytest.mark.parametrize("module", ["calendar", "mailbox"])
 def test_project_keeps_the_standard_names_that_dkv_does_not_import(work, module: str) -> None:
-    assert work("def handle(job): print('mine')", "a", module=module) == "mine\n"
+    assert work("def handle(job): print('mine')", "a", module=module)[0] == "mine\n"
 
 
 def test_job_that_has_used_up_the_descriptors_still_ends(work, kv: Client) -> None:
-    work(WITHOUT_DESCRIPTORS, "raise", "ack", "fail", "retry")
+    _output, log = work(WITHOUT_DESCRIPTORS, "raise", "ack", "fail", "retry")
+    assert re.search(r'shop.py", line \d+, in handle\n(.*\n)?KeyError', log)
     reasons = {
         letter.value: letter.error for letter in WorkQueue(kv, "jobs").list("dead", values=True)
     }
     assert reasons == {b"raise": "KeyError", b"fail": "fail called", b"retry": "retry called"}
+
+
+def test_parent_imports_only_while_it_starts(
+    kv: Client, memory: MemoryCluster, tmp_path: Path
+) -> None:
+    (tmp_path / "shop.py").write_text("import os\ndef handle(job): {'exit': os._exit}[job.text](1)")
+    queue = WorkQueue(kv, "jobs")
+    line = "queue work jobs --handler shop:handle --max-attempts 1 --insecure"
+    command = [sys.executable, "-Ximporttime", "-m", "dkv_cli.ctl.main", *line.split()]
+    command += ["--endpoint", memory.endpoint]
+    with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as worker:
+        try:
+            assert any("is ready" in line for line in worker.stderr)
+            queue.put("exit")
+            queue.put("raise")
+            wait_until(lambda: not queue.count(), "the queue is empty")
+        finally:
+            worker.terminate()
+        assert re.findall("import time: .*", worker.stderr.read()) == []

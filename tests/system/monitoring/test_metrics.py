@@ -21,18 +21,16 @@ def imported_packages(cluster: Cluster) -> set[str]:
     return set(packages)
 
 
-def test_node_is_ready_before_importing_optional_libraries(tmp_path: Path) -> None:
-    """Imports dominate the startup time, so prometheus_client is loaded on the first scrape."""
+def test_node_imports_no_library_that_it_does_not_use(tmp_path: Path) -> None:
+    """Imports dominate the startup time."""
     with Cluster(
         tmp_path, 1, metrics=True, wrapper=["env", "PYTHONPROFILEIMPORTTIME=1"]
     ) as cluster:
         cluster.serve()
         wait_for_status(cluster, "n1", "/readyz", 200)
         assert imported_packages(cluster) >= {"dkv", "zmq", "click", "nacl"}
-        optional_packages = {"asyncio", "aiohttp", "rich", "dotenv", "prometheus_client"}
+        optional_packages = {"asyncio", "aiohttp", "rich", "dotenv"}
         assert imported_packages(cluster).isdisjoint(optional_packages)
-        assert "dkv_raft_term" in probe(cluster, "n1", "/metrics").body
-        assert "prometheus_client" in imported_packages(cluster)
 
 
 def test_metrics_are_consistent_and_contain_no_user_data(

@@ -17,6 +17,7 @@ from functools import lru_cache
 from typing import Literal, NamedTuple
 
 import zmq
+import zmq.utils.garbage  # pyzmq would import this when it first sends a frame without copying it.
 from zmq.utils import z85
 
 from dkv._errors import ExitCode, FatalError, Misconfigured

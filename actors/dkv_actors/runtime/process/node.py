@@ -20,7 +20,7 @@ import signal
 import threading
 import time
 from contextlib import closing, suppress
-from functools import cache, partial
+from functools import partial
 from queue import Empty, SimpleQueue
 
 from msgspec.structs import replace
@@ -171,12 +171,11 @@ class Node:
             self._network.client_certificates.report, self._etcd_certificates
         )
         self._register_with_watchdog()
+        collector = self._create_collector() if http else None
         loop = threading.Thread(target=self._network.loop.run, name="event_loop", daemon=True)
         loop.start()
-        if http is not None:
-            # Import prometheus_client at the first scrape, so that it does not slow down startup.
-            collector = cache(self._create_collector)
-            http.render = lambda: collector().text()
+        if http and collector:
+            http.render = collector.text
             http.read_status = self._read_status
             http.check = HealthCheck(report, actors.probe_result, self._check_health)
         if join_client is not None and not actors.node_info().is_member:

@@ -11,6 +11,7 @@ from typing import Any
 lazy import asyncio
 
 from dkv._compat.process_identity import current_process
+from dkv._compat.tracebacks import preload_traceback_modules
 from dkv._errors import Misconfigured
 from dkv._host.platforms import call_after_fork, exit_at_once
 from dkv._host.resources import measure_resident_bytes
@@ -35,6 +36,7 @@ logger = logging.getLogger("dkv.recipes")
 def main(channel_fd: int) -> None:
     """Serve the parent at the other end of a socket, until it sends no more."""
     leave_stopping_to_parent()
+    preload_traceback_modules()
     channel = ParentChannel(channel_fd)
     call_after_fork(channel.close)
     if isinstance(sys.stdout, io.TextIOWrapper):

@@ -10,6 +10,7 @@ from typing import Any
 
 from dkv import lowlevel
 from dkv._compat import timers
+from dkv._compat.tracebacks import preload_traceback_modules
 from dkv._host.platforms import require_posix
 from dkv._host.resources import request_open_files
 from dkv._host.signals import add_signal_handlers, existing_signals
@@ -63,6 +64,7 @@ def run_worker(
     """
     check_platform()
     options.check()
+    preload_traceback_modules()
     request_open_files(_OTHER_FILES + _FILES_PER_CHILD * options.processes)
 
     async def run() -> None:

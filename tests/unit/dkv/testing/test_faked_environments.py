@@ -202,15 +202,10 @@ def test_examples_of_the_guide_pass(tool: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.ci
-def test_client_finds_the_real_context_after_a_fake_file_system(
-    tmp_path: Path, monkeypatch
-) -> None:
+def test_client_finds_its_context_after_a_fake_file_system(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    run_python(
-        "-m",
-        "dkv_cli.ctl.main",
-        *["context", "save", "a", "--endpoint", "127.0.0.1:1", "--insecure"],
-    )
+    save = ["context", "save", "a", "--endpoint=127.0.0.1:1", "--insecure"]
+    run_python("-m", "dkv_cli.ctl.main", *save)
     run_python("-c", AFTER_FAKE_FILES)
 
 
