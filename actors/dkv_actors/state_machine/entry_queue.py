@@ -102,7 +102,7 @@ class EntryQueue:
     def replace_state(self, state: State) -> None:
         """Switch to the state of an installed snapshot."""
         self._state = state
-        self._applier = Applier(state)
+        self._applier.replace_state(state)
         self.expiry = ExpiryReporter()
         self.applied.reset(state.applied_index)
 

@@ -143,6 +143,10 @@ class Applier:
             ops.AccessTokenKey: self._set_token_key,
         }
 
+    def replace_state(self, state: State) -> None:
+        """Switch to another state. A discarded applier would hold its state in a cycle."""
+        self._state = state
+
     def take_expanded_bytes(self) -> int:
         """Return the memory used by writes other than a plain `put` since the previous call.
 

@@ -165,6 +165,7 @@ class Keys:
             while log.keys:
                 del log.keys[-KEYS_PER_STEP:]
                 yield
+        yield from self.leased.free()
         yield from self.usage.free()
         while self.kept.batches:
             self.kept.batches.pop()

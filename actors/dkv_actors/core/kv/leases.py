@@ -33,6 +33,7 @@ from dkv._ids import INSECURE_PRINCIPAL
 from dkv._limits import MAX_LEASE_ID
 from dkv_actors.core.kv.records import Records
 from dkv_actors.core.kv.sorted_set import SortedSet
+from dkv_actors.core.kv.steps import KEYS_PER_STEP, Steps
 from dkv_actors.core.kv.store import RecordId, RecordKind
 from dkv_actors.core.limits import MAX_SHORT_LEASE_TTL_MS, StateLimits
 from dkv_actors.core.messages.payloads import ANONYMOUS_CREDENTIALS, Caller, Credential
@@ -119,6 +120,14 @@ class LeasedKeys:
         # This comes last, because the only key of a lease may have been attached to it again.
         if old_lease and old_lease not in self._count_by_lease:
             self.orphaned.discard(old_lease)
+
+    def free(self) -> Steps[None]:
+        """Release the keys in steps. The index cannot be used afterwards."""
+        while self._keys_by_lease:
+            for key in self._keys_by_lease.popitem()[1]:
+                del self._lease_by_key[key]
+                if not len(self._lease_by_key) % KEYS_PER_STEP:
+                    yield
 
     def find_orphans(self, existing_leases: Container[int]) -> None:
         """Compute `orphaned`, after loading the keys or removing a lease that has keys."""
