@@ -43,6 +43,7 @@ from dkv_actors.core.messages.messages import (
     Chunk,
     ChunkRequest,
     LogLine,
+    StateCreated,
     Uint,
 )
 from dkv_actors.state_machine.job_runner import Job, JobRunner
@@ -151,6 +152,7 @@ class SnapshotReceiver:
         if RECEIVE_JOB not in self._runner:
             if self.store is None:
                 self._reset(self._stores.stage(base_index))
+                self._runner.outbox.append((Local.EVENT_LOOP, StateCreated()))
             self._queued.clear()
             if self._check_space():
                 self._send_request(is_acknowledgement=False)

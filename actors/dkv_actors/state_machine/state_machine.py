@@ -45,6 +45,7 @@ from dkv_actors.core.messages.messages import (
     Read,
     ReadChunk,
     StateCommitted,
+    StateCreated,
     Stop,
     Stopped,
     TailQuery,
@@ -344,7 +345,11 @@ class StateMachine:
             cluster_time_ms=meta.cluster_time_ms,
             configuration=meta.configuration,
         )
-        runner.outbox += [(Local.CONSENSUS, msg), (GATEWAY, msg)]
+        runner.outbox += [
+            (Local.CONSENSUS, msg),
+            (GATEWAY, msg),
+            (Local.EVENT_LOOP, StateCreated()),
+        ]
 
     @property
     def is_purge_paused(self) -> bool:

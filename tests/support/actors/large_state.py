@@ -46,7 +46,7 @@ from tests.support.actors.replica import unpack_op_responses
 Meter = Callable[[Callable[[], object]], int]
 
 
-class _MeteredStateMachine:
+class MeteredStateMachine:
     """A state machine on real files, which appends the cost of each turn to `costs`."""
 
     def __init__(self, directory: Path, meter: Meter, costs: list[int], cleanup: ExitStack) -> None:
@@ -110,7 +110,7 @@ class _MeteredStateMachine:
         _items, count, *_ = self.read("list", count_only=True, **fields)
         return int(count)
 
-    def receive_snapshot(self, sender: _MeteredStateMachine) -> None:
+    def receive_snapshot(self, sender: MeteredStateMachine) -> None:
         outbox = self.run(InstallSnapshot(1, sender.machine._runner.state.applied_index))
         while requests := [msg for msg in outbox if isinstance(msg, ChunkRequest)]:
             responses = sender.run(ReadChunk("n2", b"", *astuple(requests[0])))
@@ -146,8 +146,8 @@ def measure_turns(
     phases = _Phases()
     costs = phases.costs
     measure = phases.measure
-    leader = _MeteredStateMachine(directory / "n1", meter, costs, cleanup)
-    follower = _MeteredStateMachine(directory / "n2", meter, costs, cleanup)
+    leader = MeteredStateMachine(directory / "n1", meter, costs, cleanup)
+    follower = MeteredStateMachine(directory / "n2", meter, costs, cleanup)
     with measure("puts"):
         leader.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
         for _ in range(key_count // 1_000):
@@ -179,7 +179,7 @@ def measure_turns(
     with measure("a restart"):
         # The stopped instance holds its directory lock until the cleanup.
         (directory / "n1" / "lock").unlink()
-        restarted_leader = _MeteredStateMachine(directory / "n1", meter, costs, cleanup)
+        restarted_leader = MeteredStateMachine(directory / "n1", meter, costs, cleanup)
         assert restarted_leader.count_keys() == key_count - 32_000
     restarted_leader.run_turn(Stop())
     return phases.costs_by_phase
@@ -194,8 +194,8 @@ def measure_lease_turns(
     """
     rng = Random(1)
     phases = _Phases()
-    leader = _MeteredStateMachine(directory / "n1", meter, phases.costs, cleanup)
-    follower = _MeteredStateMachine(directory / "n2", meter, phases.costs, cleanup)
+    leader = MeteredStateMachine(directory / "n1", meter, phases.costs, cleanup)
+    follower = MeteredStateMachine(directory / "n2", meter, phases.costs, cleanup)
     with phases.measure("lease grants"):
         leader.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
         for _ in range(lease_count // 500):

@@ -5,8 +5,10 @@ Reading them from disk would double its cost, so the index holds them for all ke
 stay in the index until compaction removes their tombstones. The index is rebuilt at every start.
 
 The four numbers are packed into one integer, called `latest` throughout this package. That takes
-48 bytes per key, or 64 with the high revisions of a restored cluster, and gives the garbage
-collector nothing to track.
+48 bytes per key, or 64 with the high revisions of a restored cluster.
+
+The garbage collector would visit every entry, so a node's runtime freezes the shards while they are
+empty (see `gc_settings`). That covers later keys only as long as no shard is replaced or added.
 """
 
 from collections.abc import Iterable, Iterator

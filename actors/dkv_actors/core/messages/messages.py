@@ -813,6 +813,10 @@ class StateCommitted(LocalMessage, frozen=True):
     """Notifies the state machine that a background commit of state.db has finished or failed."""
 
 
+class StateCreated(LocalMessage, frozen=True):
+    """Asks the runtime to hide a snapshot's new, long-lived objects from the garbage collector."""
+
+
 class PeerList(LocalMessage, frozen=True):
     """The members' addresses and keys. Consensus sends them to the event loop and the gateway.
 

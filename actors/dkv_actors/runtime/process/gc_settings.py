@@ -1,8 +1,12 @@
 """Makes Python's garbage collector run rarely, and measures its pauses.
 
 Handling a batch of messages creates thousands of objects but no cycles, so reference counting frees
-them. By default the collector would scan the youngest generation after every 700 allocations, and
+them. By default the collector would scan the youngest generation after every 2,000 allocations, and
 occasionally the whole heap, which pauses all threads for tens of milliseconds.
+
+The collector skips a frozen container however large it grows, so the indexes are frozen while they
+are still empty. Only reference counting frees a frozen object, so whatever a node discards after
+long use, such as the state that a snapshot replaces, must not be part of a reference cycle.
 """
 
 import gc
@@ -31,6 +35,11 @@ class GcSettings:
         gc.freeze()
         gc.set_threshold(_GEN0_THRESHOLD, 20, 20)
         gc.callbacks.append(self._time_pause)
+
+    def freeze(self) -> None:
+        """Freeze the objects that were created since, in a time that does not grow with them."""
+        gc.collect(generation=0)  # Short-lived cycles would otherwise never be freed.
+        gc.freeze()
 
     def _time_pause(self, phase: str, _info: dict[str, Any]) -> None:
         now_ns = time.monotonic_ns()

@@ -41,6 +41,7 @@ from dkv_actors.core.messages.messages import (
     PeerList,
     Probe,
     StateCommitted,
+    StateCreated,
     Stop,
     Stopped,
 )
@@ -81,6 +82,7 @@ Event = (
     | BootstrapBlocked
     | CheckDisk
     | StateCommitted
+    | StateCreated
     | int
 )
 
@@ -445,6 +447,8 @@ class Node:
                 self._network.loop.send(Local.LOG, event)
             case StateCommitted():
                 self._network.loop.send(Local.STATE_MACHINE, event)
+            case StateCreated():
+                self._gc.freeze()
             case ActorFailed():
                 self._fail(event)
             case PeerList():

@@ -3,8 +3,6 @@
 An entry packs the version id, the creation revision and the version count into one integer.
 """
 
-import gc
-import sys
 import tracemalloc
 
 import pytest
@@ -87,12 +85,3 @@ def test_key_index_grows_in_small_steps() -> None:
             assert tracemalloc.get_traced_memory()[1] - allocated_bytes < MIB
     finally:
         tracemalloc.stop()
-
-
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="Python 3.14 tracks every dict")
-def test_garbage_collector_does_not_track_the_key_index() -> None:
-    """A million entries in a tracked container would cause a pause at each full collection."""
-    index = KeyIndex()
-    for n in range(1, 100):
-        index[b"%d" % n] = pack_latest(id_at(n, 0), n, n)
-    assert not any(map(gc.is_tracked, index._shards))

@@ -83,6 +83,7 @@ OTHER_MESSAGE_NAMES = {
     "Stopped",
     "LogLine",
     "StateCommitted",
+    "StateCreated",
     "ClusterIdAssigned",
     "AwaitApplied",
     "TailQuery",
