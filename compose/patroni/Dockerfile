@@ -14,7 +14,7 @@ RUN groupadd --system --gid 10001 postgres \
     && mkdir -m 0700 /data /certs \
     && chown postgres:postgres /data /certs
 RUN python3 -m venv /opt/patroni \
-    && /opt/patroni/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" 'patroni[etcd3,psycopg3]>=4,<5'
+    && /opt/patroni/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" 'patroni[etcd3,psycopg3]>=5,<6'
 COPY --chown=postgres patroni.yml /etc/patroni.yml
 ENV PATH=/opt/patroni/bin:/opt/postgresql/bin:$PATH PATRONICTL_CONFIG_FILE=/etc/patroni.yml LANG=C.UTF-8
 USER 10001
