@@ -1,6 +1,6 @@
 # An image with dkv and dkvctl. Build it from the repository root:
 #   docker build -f compose/Dockerfile -t dkv .
-# Any Debian-based image with Python 3.11 or newer works as the base. Dependencies are installed
+# Any Debian-based image with Python 3.15 as python3 works as the base. Dependencies are installed
 # at the versions pinned in requirements/runtime.txt.
 # BuildKit is not required. The image has no init process, so run it with --init.
 ARG BASE_IMAGE=python:3.15.1-slim-bookworm
@@ -35,7 +35,7 @@ RUN test -s /etc/ssl/certs/ca-certificates.crt \
         && rm -rf /var/lib/apt/lists; }
 # Python images may omit the standard library's bytecode. With a read-only root file system,
 # every start would then recompile the library.
-RUN python3 -m compileall -q -x '/(test|tests|idlelib|lib2to3|tkinter|turtledemo)/' \
+RUN python3 -m compileall -q -x '/(test|tests|idlelib|tkinter|turtledemo)/' \
     "$(python3 -c "import sysconfig; print(sysconfig.get_path('stdlib'))")"
 COPY --from=build /opt/dkv /opt/dkv
 COPY compose/certs.sh /opt/dkv/bin/dkv-certs

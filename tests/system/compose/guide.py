@@ -10,7 +10,14 @@ from markdown_it.token import Token
 from tests.support.project.markdown import ROOT, blocks_under
 
 GUIDE = "docs/operations/compose.md"
-_SOURCE_FILES = ("Makefile", ".dockerignore", "pyproject.toml", "README.md", "LICENSE")
+_SOURCE_FILES = (
+    "Makefile",
+    ".dockerignore",
+    ".python-version",
+    "pyproject.toml",
+    "README.md",
+    "LICENSE",
+)
 _SOURCE_DIRECTORIES = ("actors", "cli", "compose", "dkv", "examples", "requirements", "services")
 # What following the guides leaves in those directories.
 _USER_FILES = ("backups", "secrets.env", "dkv.env", "*.dkv", "*.dkvkey", "*.key", "*.pem")

@@ -17,8 +17,8 @@ from tests.support.project.markdown import ROOT
 # The name of the image and the network, and the label of the containers.
 _PROJECT = "dkv-systemd-test"
 _SOURCE = (
-    "Makefile pyproject.toml README.md LICENSE dkv actors services cli docs/systemd requirements "
-    "tools"
+    "Makefile .python-version pyproject.toml README.md LICENSE dkv actors services cli "
+    "docs/systemd requirements tools"
 )
 # The answers to the prompts for the CA key's passphrase and its confirmation.
 _TYPED_INPUT = "correct horse battery\n" * 2
