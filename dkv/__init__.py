@@ -12,7 +12,7 @@ This package exports the names of `dkv.client`. Applications may also use `dkv.r
 
 from typing import TYPE_CHECKING
 
-__version__ = "3.0.0"
+__version__ = "4.0.0.dev0"
 
 # Type checkers must not see `__getattr__`, or they would accept every misspelt name.
 if TYPE_CHECKING:

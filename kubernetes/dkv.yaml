@@ -9,9 +9,9 @@ metadata:
     app.kubernetes.io/name: "dkv"
     app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "3.0.0"
+    app.kubernetes.io/version: "4.0.0.dev0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: dkv-3.0.0
+    helm.sh/chart: dkv-4.0.0-dev0
 spec:
   # Allow one eviction at a time, or none in a two-member cluster. Unlike maxUnavailable,
   # minAvailable stays correct if someone runs `kubectl scale`.
@@ -32,9 +32,9 @@ metadata:
     app.kubernetes.io/name: "dkv"
     app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "3.0.0"
+    app.kubernetes.io/version: "4.0.0.dev0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: dkv-3.0.0
+    helm.sh/chart: dkv-4.0.0-dev0
 automountServiceAccountToken: false
 ---
 # Source: dkv/templates/service-account.yaml
@@ -47,9 +47,9 @@ metadata:
     app.kubernetes.io/name: "dkv"
     app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "3.0.0"
+    app.kubernetes.io/version: "4.0.0.dev0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: dkv-3.0.0
+    helm.sh/chart: dkv-4.0.0-dev0
 rules:
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: ["dkv"], verbs: [get]}
 ---
@@ -62,9 +62,9 @@ metadata:
     app.kubernetes.io/name: "dkv"
     app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "3.0.0"
+    app.kubernetes.io/version: "4.0.0.dev0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: dkv-3.0.0
+    helm.sh/chart: dkv-4.0.0-dev0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: "dkv"}
 subjects:
   - {kind: ServiceAccount, name: "dkv"}
@@ -79,9 +79,9 @@ metadata:
     app.kubernetes.io/name: "dkv"
     app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: clients
-    app.kubernetes.io/version: "3.0.0"
+    app.kubernetes.io/version: "4.0.0.dev0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: dkv-3.0.0
+    helm.sh/chart: dkv-4.0.0-dev0
 spec:
   type: ClusterIP
   selector:
@@ -102,9 +102,9 @@ metadata:
     app.kubernetes.io/name: "dkv"
     app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: peers
-    app.kubernetes.io/version: "3.0.0"
+    app.kubernetes.io/version: "4.0.0.dev0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: dkv-3.0.0
+    helm.sh/chart: dkv-4.0.0-dev0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true # Pods must find each other before they can become ready.
@@ -128,9 +128,9 @@ metadata:
     app.kubernetes.io/name: "dkv"
     app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: admin
-    app.kubernetes.io/version: "3.0.0"
+    app.kubernetes.io/version: "4.0.0.dev0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: dkv-3.0.0
+    helm.sh/chart: dkv-4.0.0-dev0
 spec:
   strategy: {type: Recreate} # The backup volume can be attached to only one host at a time.
   selector:
@@ -149,7 +149,7 @@ spec:
         - name: admin
           command: [sleep, infinity]
           workingDir: /tmp
-          image: "dkv:3.0.0"
+          image: "dkv:4.0.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -203,9 +203,9 @@ metadata:
     app.kubernetes.io/name: "dkv"
     app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: membership
-    app.kubernetes.io/version: "3.0.0"
+    app.kubernetes.io/version: "4.0.0.dev0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: dkv-3.0.0
+    helm.sh/chart: dkv-4.0.0-dev0
 spec:
   strategy: {type: Recreate}
   selector:
@@ -226,7 +226,7 @@ spec:
         - name: member-set # The long timeout avoids a restart backoff while there is no leader.
           command: [dkvctl, member, set, --yes, --wait=1h, --no-wait, dkv-0, dkv-1, dkv-2]
           workingDir: /tmp
-          image: "dkv:3.0.0"
+          image: "dkv:4.0.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -256,7 +256,7 @@ spec:
         - name: done
           command: [sleep, infinity]
           workingDir: /
-          image: "dkv:3.0.0"
+          image: "dkv:4.0.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -297,9 +297,9 @@ metadata:
     app.kubernetes.io/name: "dkv"
     app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "3.0.0"
+    app.kubernetes.io/version: "4.0.0.dev0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: dkv-3.0.0
+    helm.sh/chart: dkv-4.0.0-dev0
   annotations:
     dkv/members: "3" # The member count, which `kubectl scale` does not change.
 spec:
@@ -353,7 +353,7 @@ spec:
       containers:
         - name: dkv
           envFrom: [{configMapRef: {name: dkv-restore-guard, optional: true}}]
-          image: "dkv:3.0.0"
+          image: "dkv:4.0.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

@@ -7,8 +7,8 @@ from pathlib import Path
 from tests.support.processes.cluster import NODE_COMMAND, Cluster
 
 ROOT = Path(__file__).resolve().parents[3]
-# The latest release before this version (2.0.0), from which the nightly tests upgrade.
-PREVIOUS_RELEASE = "2f0f2c7c0718eebbc0f26d81156f9845df3c422b"
+# The latest release before this version (3.0.0), from which the nightly tests upgrade.
+PREVIOUS_RELEASE = "a7d68c27db2e61812daa8d9ba5563c93d70e849e"
 
 
 def use_source(cluster: Cluster, source: Path | None, *names: str) -> None:
