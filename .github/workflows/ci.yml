@@ -20,13 +20,9 @@ defaults:
 
 jobs:
   test:
-    name: Python ${{ matrix.python }}
+    name: Linux
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"] # all supported versions, as any one may break
     # .ci/run installs Debian packages, and the chaos tests need root to create namespaces.
     container:
       image: python:3.15-bookworm
@@ -50,11 +46,9 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: .ci/run
-        env:
-          PYTHON: /usr/local/bin/python3 # make would otherwise use Debian's Python
 
   minimal:
-    name: Debian with only python3 and make # what the README asks for
+    name: Debian with only make and micromamba # what the README asks for
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     container:
@@ -63,20 +57,20 @@ jobs:
     steps:
       - run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends ca-certificates make python3
+          apt-get install -y -qq --no-install-recommends ca-certificates make
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: make test
 
   macos:
-    name: macOS, Python ${{ matrix.python }}
+    name: macOS
     runs-on: macos-15
     timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.15"] # the oldest and the newest
     steps:
       - uses: actions/checkout@v6
         with:
@@ -84,7 +78,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: make test PYTHON=python
       - name: Test the supervision of processes, which differs most from Linux
         run: |
@@ -92,13 +86,9 @@ jobs:
           .venv/bin/python -m pytest tests/system/cli/test_{local,lock,watch}.py --suite nightly
 
   windows:
-    name: Windows, Python ${{ matrix.python }}
+    name: Windows
     runs-on: windows-2025
     timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.15"] # the oldest and the newest
     steps:
       - uses: actions/checkout@v6
         with:
@@ -106,7 +96,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: python -m pip install -r requirements/runtime.txt -r requirements/test.txt -e .
       - run: python -m pytest # collects only the tests of what supports Windows
 
@@ -121,11 +111,16 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - name: Install the toolchains
+      # make fetches Python, GCC and CMake with micromamba.
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - name: Install the libraries and Ruby
         run: |
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends python3-venv g++ cmake pkg-config \
+          apt-get install -y -qq --no-install-recommends pkg-config \
             libzmq3-dev cppzmq-dev libmsgpack-dev libmsgpack-cxx-dev libsodium-dev \
             ruby ruby-ffi-rzmq ruby-msgpack
       - name: Test every binding, and skip none
@@ -144,12 +139,16 @@ jobs:
       - name: Install the toolchain
         run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends ca-certificates git make python3-venv \
+          apt-get install -y -qq --no-install-recommends ca-certificates git make \
             ruby ruby-ffi-rzmq ruby-msgpack libsodium23
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - name: Test the Ruby client, and do not skip it
         run: |
           make bindings NAMES=ruby 2>&1 | tee "$RUNNER_TEMP/bindings.log"

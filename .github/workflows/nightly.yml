@@ -25,6 +25,9 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: make audit
 
   debian:
@@ -51,12 +54,11 @@ jobs:
           - part: workers
           - part: bindings
             apt: >-
-              g++ cmake pkg-config libzmq3-dev cppzmq-dev libmsgpack-dev libmsgpack-cxx-dev
+              pkg-config libzmq3-dev cppzmq-dev libmsgpack-dev libmsgpack-cxx-dev
               libsodium-dev ruby ruby-ffi-rzmq ruby-msgpack
           - part: etcd
           - part: etcd-clients
-            apt: default-jdk-headless maven
-            conda: go-nocgo=1.26
+            conda: go-nocgo=1.27 openjdk=25 maven=3.10
           - part: etcd-applications
             apt: postgresql sudo
             conda: kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34
@@ -66,7 +68,7 @@ jobs:
           - part: django
           - part: order
           - part: macos
-          - part: windows
+          - part: windows # fails, and says why, while conda-forge lacks this Python for Windows
             apt: wine wine64 binutils-mingw-w64-x86-64
     container:
       image: rust:1.100-bookworm # Debian 12, with the compiler that the Rust binding needs
@@ -88,9 +90,10 @@ jobs:
         run: |
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update -qq
-          xargs apt-get install -y -qq --no-install-recommends python3-venv <<<"$APT"
-          xargs -r micromamba create --yes --quiet --prefix /opt/conda --channel conda-forge <<<"$CONDA"
-          /usr/bin/python3 -m venv /opt/venv
+          xargs -r apt-get install -y -qq --no-install-recommends <<<"$APT"
+          xargs micromamba create --yes --quiet --prefix /opt/conda --channel conda-forge \
+            "python=$(cat .python-version)" <<<"$CONDA"
+          /opt/conda/bin/python -m venv /opt/venv
           xargs -r /opt/venv/bin/pip install --quiet <<<"$PIP"
       - run: PATH="$PATH:/opt/conda/bin:/opt/venv/bin" .ci/run "$PART-test"
         env:

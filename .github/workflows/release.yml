@@ -33,6 +33,9 @@ jobs:
             echo "::error::Cannot release tag $GITHUB_REF_NAME with version $version. The tag must be vX.Y.Z and match a non-dev version in pyproject.toml."
             exit 1
           fi
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: make packages REPOSITORY="ghcr.io/${GITHUB_REPOSITORY,,}"
       - uses: actions/upload-artifact@v7
         id: upload
@@ -137,6 +140,9 @@ jobs:
         with:
           artifact-ids: ${{ needs.files.outputs.artifact-id }}
           path: build/packages
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - name: Upload the wheel and the source archive
         run: |
           python3 -m venv .venv
