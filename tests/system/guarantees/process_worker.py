@@ -1,4 +1,4 @@
-"""The handler of `test_process_worker.py`, and the programs that run it. It runs on 2.0.0 too.
+"""The handler of `test_process_worker.py`, and the programs that run it. It runs on 3.0.0 too.
 
 A job's value is its kind, its number, and maybe its unique name. While it runs, it and the
 processes that it starts lock a file for the number and one for the name. So the kernel, and no

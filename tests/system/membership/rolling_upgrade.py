@@ -12,11 +12,11 @@ and may see errors, but no wrong result. The backup agent changes its version wi
 end, every node must have every acknowledged write, as must the backup. The earlier version must be
 able to restore that backup for as long as the level is held.
 
-The history is short, so every leader compacts. A setting's old value must go with those compactions
-while the level is held, and outlast them after that, on every node and in the backup.
+The history is short, so every leader compacts. A setting's old value must outlast those
+compactions, on every node and in the backup.
 
 Each step prints its duration and the longest gap between two writes. With HEAD as the commit, this
-measures a rolling restart. The commit must be release 2.0.0 or later.
+measures a rolling restart. The commit must be release 3.0.0 or later.
 """
 
 import argparse
@@ -168,7 +168,7 @@ class Deployment:
             assert not list(kv.list(f"{QUEUE}/")), "the finished jobs have left keys"
 
         puts = old.acknowledged_puts | new.acknowledged_puts | self.etcd.acknowledged_puts()
-        settings = {"config/held": ["new"], "config/raised": ["new", "old"]}
+        settings = {"config/held": ["new", "old"], "config/raised": ["new", "old"]}
         for name in self.cluster.names:
             check_puts(self.cluster, name, puts)
             check_histories(self.cluster, name, settings)
@@ -227,7 +227,8 @@ def run(commit: str) -> None:
                 deployment.install(ROOT, CURRENT_RELEASE.version, old_level)
                 deployment.outrun_setting("config/held")
                 new.wait_for_progress()
-                deployment.check_restore(old_source, new.report.acknowledged_puts, {})
+                settings = {"config/held": ["new", "old"]}
+                deployment.check_restore(old_source, new.report.acknowledged_puts, settings)
                 deployment.install(old_source, old_version, old_level)
                 deployment.install(ROOT, CURRENT_RELEASE.version, None)
                 wait_until(
