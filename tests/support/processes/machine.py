@@ -1,7 +1,7 @@
 """A simulated machine on which the commands of a guide run as printed.
 
 A machine has its own /etc, /opt, /root, /var/backups and /var/lib, and thus its own users. Commands
-run in a root shell in /root, which other users cannot read. Scripts stand in for `python3`, `pip`
+run in a root shell in /root, which other users cannot read. Scripts stand in for Python, `pip`
 and `systemctl`, and the dkv that they "install" runs from this source tree.
 """
 
@@ -23,12 +23,13 @@ from tests.support.project.markdown import ROOT, parse
 
 _PRIVATE_DIRECTORIES = ("etc", "opt", "root", "var/backups", "var/lib")
 _PATH = "/opt/bin:/opt/dkv/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+PYTHON = f"python3.{sys.version_info.minor}"
 _RUN_MODULE = (
     "PYTHONPATH=/opt/source:/opt/source/actors:/opt/source/services:/opt/source/cli:/opt/packages "
-    f"exec /opt/python/bin/python3.{sys.version_info.minor} -B -P -m"
+    f"exec /opt/python/bin/{PYTHON} -B -P -m"
 )
 _SCRIPTS = {
-    "bin/python3": "mkdir -p /opt/dkv/bin && cp /opt/wheel/* /opt/dkv/bin",
+    f"bin/{PYTHON}": "mkdir -p /opt/dkv/bin && cp /opt/wheel/* /opt/dkv/bin",
     "bin/systemctl": f'{_RUN_MODULE} tests.support.processes.systemd_unit /opt/run "$@"',
     "wheel/pip": "",
     "wheel/dkv": f'{_RUN_MODULE} dkv_cli.node.main "$@"',

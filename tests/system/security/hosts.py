@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from tests.support.external.external_commands import eventually
 from tests.support.host.privileges import privileges
-from tests.support.processes.machine import Machine, machine_skip_reason
+from tests.support.processes.machine import PYTHON, Machine, machine_skip_reason
 from tests.support.processes.network import run_privileged
 from tests.support.project.markdown import ROOT, parse
 
@@ -190,6 +190,6 @@ class Site(ExitStack):
         host.run(f"""
             ip address add {address}/24 dev eth0
             ip link set eth0 up
-            python3 -m venv /opt/dkv
+            {PYTHON} -m venv /opt/dkv
         """)
         return host

@@ -1,4 +1,4 @@
-"""Runs the commands of the installation and restore guides as printed.
+"""Runs the commands of the installation, upgrade and restore guides as printed.
 
 The tests share one installation. Each starts with four healthy members and a backup agent.
 """
@@ -15,13 +15,14 @@ from tests.support.project.markdown import ROOT, parse
 from tests.system.systemd.hosts import Host, Site
 
 INSTALLATION = read_steps("operations/installation.md")
+UPGRADE = read_steps("operations/upgrade.md")
 RESTORE = read_steps("operations/restore.md")
 RENEWAL = "Renew the certificates"
 INSPECTION = "File locations"
 
 
 def section(heading: str) -> list[Step]:
-    steps = [step for step in (*INSTALLATION, *RESTORE) if step.heading == heading]
+    steps = [step for step in (*INSTALLATION, *UPGRADE, *RESTORE) if step.heading == heading]
     assert steps, heading
     return steps
 
@@ -170,6 +171,16 @@ def test_certificates_are_renewed_without_restart(site: Site) -> None:
         assert host.unit_property("MainPID") == pid
     wait_until_healthy(site)
     put_and_back_up(site, "after-renewal")
+
+
+def test_upgrade_can_be_repeated_and_undone(site: Site) -> None:
+    n3 = site.hosts[2]
+    _build, copy, replace, check = section("Rolling upgrade")
+    n3.run("touch /opt/dkv/old")
+    site.run(copy, replace, replace, check)
+    n3.run("test ! -e /opt/dkv/old")
+    site.run(*section("Downgrade (rollback)"), check)
+    n3.run("rm /opt/dkv/old")
 
 
 def test_drill(site: Site) -> None:
