@@ -5,12 +5,19 @@
 # Usage: windows_python.sh DIRECTORY PYTHON_VERSION UV
 set -eu
 
-for program in wine micromamba; do
-    if ! command -v "$program" >/dev/null; then
-        echo "$program is not installed; install it to test the Windows client on Linux" >&2
-        exit 2
-    fi
-done
+fail() { echo "$1" >&2; exit 2; }
+require() {
+    command -v "$1" >/dev/null || fail "$1 is not installed; install it to test the Windows client on Linux"
+}
+
+require micromamba
+# A search may also come back empty because the channel is unreachable, so look at all versions.
+versions=$(micromamba search --json --platform win-64 --override-channels --channel conda-forge python |
+    sed -n 's/^ *"version": "\([0-9.]*\)",*$/\1/p')
+[ -n "$versions" ] || fail "cannot list conda-forge's versions of Python for Windows"
+echo "$versions" | grep -q "^$2\." ||
+    fail "conda-forge has no Python $2 for Windows, so no test has run under Wine"
+require wine
 
 mkdir -p "$1"
 directory=$(cd "$1" && pwd)
@@ -35,10 +42,8 @@ wine winecfg -v win10
 # Extensions written in Rust (cryptography, obstore, pyrage) import ProcessPrng from a library that
 # Wine 8 lacks. Forward it to RtlGenRandom, which takes the same arguments.
 if [ ! -e "$WINEPREFIX/drive_c/windows/system32/bcryptprimitives.dll" ]; then
-    if ! command -v x86_64-w64-mingw32-ld >/dev/null; then
-        echo "this Wine lacks bcryptprimitives.dll; install binutils-mingw-w64-x86-64 to build it" >&2
-        exit 2
-    fi
+    command -v x86_64-w64-mingw32-ld >/dev/null ||
+        fail "this Wine lacks bcryptprimitives.dll; install binutils-mingw-w64-x86-64 to build it"
     echo "EXPORTS ProcessPrng = advapi32.SystemFunction036" >"$directory/forward.def"
     x86_64-w64-mingw32-ld --shared --entry 0 -o "$prefix/bcryptprimitives.dll" "$directory/forward.def"
 fi

@@ -1,6 +1,8 @@
 """The release files agree on the version, the version of Python and the pins."""
 
+import json
 import re
+import shutil
 import subprocess
 import tomllib
 from itertools import chain, product
@@ -45,6 +47,30 @@ def test_files_agree_on_the_version_of_python() -> None:
     assert PYPROJECT["tool"]["mypy"]["python_version"] == version
     for file in ("compose/Dockerfile", ".github/workflows/ci.yml"):
         assert set(_find(r"\bpython:(3\.\d+)", file)) == {version}
+    for page in ("installation", "members", "upgrade"):
+        assert set(_find(r"python(\S*) -m venv", f"docs/operations/{page}.md")) == {version}
+
+
+@pytest.mark.parametrize(
+    ("versions", "message"),
+    [
+        (["3.1.5", "3.14.8", "3.15.0rc2"], "conda-forge has no Python 3.15 for Windows"),
+        ([], "cannot list"),
+        (["3.14.8", "3.15.1"], "wine is not installed"),
+    ],
+)
+def test_windows_test_says_why_it_cannot_run(
+    tmp_path: Path, versions: list[str], message: str
+) -> None:
+    found = json.dumps({"pkgs": [{"version": version} for version in versions]}, indent=4)
+    (tmp_path / "micromamba").write_text(f"#!/bin/sh\necho '{found}'\n")
+    (tmp_path / "micromamba").chmod(0o755)
+    for program in ("grep", "sed"):
+        (tmp_path / program).symlink_to(str(shutil.which(program)))
+    command = ["/bin/sh", ROOT / "tools/windows_python.sh", tmp_path / "windows", "3.15", "uv"]
+    result = subprocess.run(command, env={"PATH": str(tmp_path)}, capture_output=True, text=True)
+    assert result.returncode == 2
+    assert message in result.stderr
 
 
 def test_lower_bound_of_protobuf_runs_the_generated_code() -> None:
@@ -111,7 +137,8 @@ def test_every_ignored_advisory_is_explained() -> None:
 
 
 def test_all_images_use_the_same_pinned_base() -> None:
-    files = ("compose/.env", "compose/Dockerfile", "compose/patroni/Dockerfile")
+    directories = ("compose", "compose/patroni", "examples/fastapi_service")
+    files = ("compose/.env", *(f"{directory}/Dockerfile" for directory in directories))
     [base] = {base for file in files for base in _find(r"^(?:ARG |DKV_)BASE_IMAGE=(.+)", file)}
     assert re.match(r"python:\d+\.\d+\.\d+-", base)
 
