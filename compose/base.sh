@@ -4,8 +4,6 @@
 # it is present or can be pulled; a fallback image that is built once from Debian's packages and
 # conda-forge's Python.
 set -eu
-read -r python_version <"$(dirname "$0")/../.python-version"
-fallback_image=dkv-base:$python_version-bookworm
 log() { echo "$*" >&2; }
 
 require_docker() {
@@ -53,6 +51,8 @@ default_image=$(sed -n 's/^DKV_BASE_IMAGE=//p' "$(dirname "$0")/.env")
 if has_image "$default_image" || docker pull --quiet "$default_image" >/dev/null 2>&1; then
     echo "$default_image"
 else
+    read -r python_version <"$(dirname "$0")/../.python-version"
+    fallback_image=dkv-base:$python_version-bookworm
     has_image "$fallback_image" || build_fallback_image "$default_image"
     echo "$fallback_image"
 fi
