@@ -322,7 +322,9 @@ clean:  ## Remove build artifacts. Keeps certs/ and the data of `make run` (.dkv
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-$(ENVIRONMENT):
+# It is also replaced if its interpreter has been deleted.
+.PHONY: missing-python
+$(ENVIRONMENT): $(if $(realpath $(BIN)/python),,missing-python)
 	@sh tools/venv.sh "$(PYTHON)" "$(VENV)"
 	@touch $@
 
