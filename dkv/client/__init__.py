@@ -28,6 +28,8 @@ The implementation, from top to bottom:
     _concurrency/                  sharing work between threads, tasks and event loops
 """
 
+from typing import TYPE_CHECKING
+
 from dkv._errors import (
     Code,
     Compacted,
@@ -43,25 +45,19 @@ from dkv._errors import (
     Unavailable,
     Uncertain,
 )
+from dkv._prefixes import RawPrefix
+from dkv._protocol.access import AccessList, RangePermission, Revocation, User
+from dkv._protocol.results import Item, SpaceRow
+from dkv._protocol.status import ClusterInfo, MemberInfo, NodeStatus
 from dkv._security.errors import CertificateError
-lazy from dkv._prefixes import RawPrefix
-lazy from dkv._protocol.access import AccessList, RangePermission, Revocation, User
-lazy from dkv._protocol.results import Item, SpaceRow
-lazy from dkv._protocol.status import ClusterInfo, MemberInfo, NodeStatus
-lazy from dkv.client._async_client import AsyncClient
-lazy from dkv.client._async_methods import AsyncAccessControl
-lazy from dkv.client._blocking.methods import AccessControl
-lazy from dkv.client._blocking.wrappers import Lease, Watch
-lazy from dkv.client._connection_state import ConnectionState
-lazy from dkv.client._engine.calls import DELETE
-lazy from dkv.client._lease import AsyncLease
-lazy from dkv.client._locks.blocking import BaseLock, Election, LeaderPermit, Lock, Permit
-lazy from dkv.client._locks.lock import AsyncElection, AsyncLock
-lazy from dkv.client._locks.lock_permit import AsyncLeaderPermit
-lazy from dkv.client._locks.permit import AsyncBaseLock, AsyncPermit
-lazy from dkv.client._pipeline import PendingResult, Pipeline
-lazy from dkv.client._plans.plan import AppliedPlan, ChangePlan, SkippedKey
-lazy from dkv.client._results import (
+from dkv.client._blocking.methods import AccessControl
+from dkv.client._blocking.wrappers import Lease, Watch
+from dkv.client._connection_state import ConnectionState
+from dkv.client._engine.calls import DELETE
+from dkv.client._locks.blocking import BaseLock, Election, LeaderPermit, Lock, Permit
+from dkv.client._pipeline import PendingResult, Pipeline
+from dkv.client._plans.plan import AppliedPlan, ChangePlan, SkippedKey
+from dkv.client._results import (
     Deleted,
     Difference,
     Event,
@@ -72,10 +68,18 @@ lazy from dkv.client._results import (
     Page,
     Written,
 )
-lazy from dkv.client._sync_client import Client
-lazy from dkv.client._tracing import background_work
-lazy from dkv.client._txn import Compare, Do, If
-lazy from dkv.client._watch import AsyncWatch
+from dkv.client._sync_client import Client
+from dkv.client._tracing import background_work
+from dkv.client._txn import Compare, Do, If
+
+if TYPE_CHECKING:
+    from dkv.client._async_client import AsyncClient
+    from dkv.client._async_methods import AsyncAccessControl
+    from dkv.client._lease import AsyncLease
+    from dkv.client._locks.lock import AsyncElection, AsyncLock
+    from dkv.client._locks.lock_permit import AsyncLeaderPermit
+    from dkv.client._locks.permit import AsyncBaseLock, AsyncPermit
+    from dkv.client._watch import AsyncWatch
 
 __all__ = [
     "DELETE",  # What the function of `update` returns to delete the key.
@@ -143,7 +147,28 @@ __all__ = [
 ]
 
 # A traceback should name an exception as users import it, and not by its internal module.
-# A global variable that held one of the lazy names would import it, so the loop is over strings.
+# In a worker's child the names are lazy, and a global variable that held one would import it.
 for _name in __all__:
-    if isinstance(globals()[_name], type) and issubclass(globals()[_name], Exception):
+    if isinstance(globals().get(_name), type) and issubclass(globals()[_name], Exception):
         globals()[_name].__module__ = "dkv"
+
+# Type checkers must not see `__getattr__`, or they would accept every misspelt name.
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        """Import the async classes on demand, because asyncio loads slowly."""
+        # A `lazy` name would keep its class after pyfakefs has unloaded the module.
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from dkv.client import _async_client, _async_methods
+        from dkv.client._locks import permit
+
+        modules = {
+            "AsyncAccessControl": _async_methods,
+            "AsyncBaseLock": permit,
+        }
+        return getattr(modules.get(name, _async_client), name)
+
+    def __dir__() -> list[str]:
+        """Show the asynchronous classes to `help` and to completion."""
+        return sorted({*globals(), *__all__})

@@ -31,7 +31,6 @@ from dkv.client._engine.grouping import CallResult, DoneCallback
 from dkv.client._locks.blocking import Election, LeaderPermit, Lock, Permit
 from dkv.client._pipeline import Pipeline
 from dkv.client._tracing import TRACING_API, active_spans
-lazy from dkv.client._async_client import AsyncClient
 lazy from dkv.client._blocking.background_thread import BackgroundRunner
 
 
@@ -320,6 +319,10 @@ class Client(SyncMethods):
     def _background(self) -> BackgroundRunner:
         """The runner of the background thread. Raises `Rejected` if the client is closed."""
         if not self._backgrounds:
+            # asyncio loads slowly. For why these are not `lazy`, see `dkv.client.__getattr__`.
+            from dkv.client._async_client import AsyncClient
+            from dkv.client._blocking.background_thread import BackgroundRunner
+
             kv = AsyncClient._from_engine(copy(self._engine), self.timeout, self.consistency)
             self._backgrounds.append(BackgroundRunner(kv))
         if self._engine.is_closed:

@@ -21,7 +21,6 @@ from dkv.client import Client
 from dkv.client._config.access import replace_target_variables
 from dkv.client._config.target import VARIABLES
 from dkv.django._options import ClusterOptions
-lazy from dkv.testing import MemoryCluster
 
 _PYTEST_PLUGINS = ("dkv.pytest_plugin", "pytest_django.plugin")
 # Django creates a backend for each thread. The clock tells a `MemoryCluster` from an earlier one
@@ -134,6 +133,8 @@ def _find_test_endpoint(connection: ClusterOptions) -> str:
 
 @cache
 def _start_spare_cluster(_process: ProcessIdentity) -> str:
+    from dkv.testing import MemoryCluster  # freezegun would load the server for a `lazy` name.
+
     cluster = MemoryCluster()
     atexit.register(cluster.close)
     return cluster.endpoint

@@ -43,36 +43,36 @@ The first rule also applies to an asyncio cache's `decode` and callbacks, and to
 `on_error` as the `__cause__` of a `RuntimeError`.
 """
 
-lazy from dkv._pause import Pause
-lazy from dkv._schedule_record import RunAttempt
-lazy from dkv.recipes._cache import AsyncCache, Cache
-lazy from dkv.recipes._discovery import AsyncDiscovery, Discovery
-lazy from dkv.recipes._leader_task import AsyncLeadership, AsyncLeaderTask, Leadership, LeaderTask
-lazy from dkv.recipes._read_write_lock import AsyncReadWriteLock, ReadWriteLock
-lazy from dkv.recipes._registration import AsyncRegistration, Registration
-lazy from dkv.recipes._scheduled_task.blocking import ScheduleControl, ScheduledRun, ScheduledTask
-lazy from dkv.recipes._scheduled_task.check import ScheduleHealth, ScheduleProblem
-lazy from dkv.recipes._scheduled_task.control import (
+from dkv._pause import Pause
+from dkv._schedule_record import RunAttempt
+from dkv.recipes._cache import AsyncCache, Cache
+from dkv.recipes._discovery import AsyncDiscovery, Discovery
+from dkv.recipes._leader_task import AsyncLeadership, AsyncLeaderTask, Leadership, LeaderTask
+from dkv.recipes._read_write_lock import AsyncReadWriteLock, ReadWriteLock
+from dkv.recipes._registration import AsyncRegistration, Registration
+from dkv.recipes._scheduled_task.blocking import ScheduleControl, ScheduledRun, ScheduledTask
+from dkv.recipes._scheduled_task.check import ScheduleHealth, ScheduleProblem
+from dkv.recipes._scheduled_task.control import (
     AsyncScheduleControl,
     RunNotStarted,
     ScheduleNotFound,
     TriggeredRun,
 )
-lazy from dkv.recipes._scheduled_task.status import ScheduleStatus
-lazy from dkv.recipes._scheduled_task.task import AsyncScheduledRun, AsyncScheduledTask
-lazy from dkv.recipes._semaphore import AsyncSemaphore, Semaphore
-lazy from dkv.recipes._snapshot import CacheChange, CacheSnapshot, DecodeFailed
-lazy from dkv.recipes._work_queue.admin.bulk import JobReport
-lazy from dkv.recipes._work_queue.admin.check import QueueHealth, QueueProblem
-lazy from dkv.recipes._work_queue.admin.job_info import JobInfo
-lazy from dkv.recipes._work_queue.admin.methods import QueueNotFound
-lazy from dkv.recipes._work_queue.admin.status import QueueStatus
-lazy from dkv.recipes._work_queue.blocking import WorkQueue
-lazy from dkv.recipes._work_queue.producer import JobId
-lazy from dkv.recipes._work_queue.queue import AsyncWorkQueue
-lazy from dkv.recipes._work_queue.worker.job import AsyncJob
-lazy from dkv.recipes._work_queue.worker.threads import Job, Worker
-lazy from dkv.recipes._work_queue.worker.worker import AsyncWorker
+from dkv.recipes._scheduled_task.status import ScheduleStatus
+from dkv.recipes._scheduled_task.task import AsyncScheduledRun, AsyncScheduledTask
+from dkv.recipes._semaphore import AsyncSemaphore, Semaphore
+from dkv.recipes._snapshot import CacheChange, CacheSnapshot, DecodeFailed
+from dkv.recipes._work_queue.admin.bulk import JobReport
+from dkv.recipes._work_queue.admin.check import QueueHealth, QueueProblem
+from dkv.recipes._work_queue.admin.job_info import JobInfo
+from dkv.recipes._work_queue.admin.methods import QueueNotFound
+from dkv.recipes._work_queue.admin.status import QueueStatus
+from dkv.recipes._work_queue.blocking import WorkQueue
+from dkv.recipes._work_queue.producer import JobId
+from dkv.recipes._work_queue.queue import AsyncWorkQueue
+from dkv.recipes._work_queue.worker.job import AsyncJob
+from dkv.recipes._work_queue.worker.threads import Job, Worker
+from dkv.recipes._work_queue.worker.worker import AsyncWorker
 
 __all__ = [
     "AsyncCache",

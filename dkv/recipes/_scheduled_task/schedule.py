@@ -6,6 +6,9 @@ wrong in the hour that the end of daylight saving repeats.
 
 from abc import ABC, abstractmethod
 from datetime import UTC, datetime, timedelta, tzinfo
+lazy from zoneinfo import ZoneInfo
+
+lazy from cronsim import CronSim, CronSimError
 
 from dkv._unix_time import EPOCH
 from dkv.client import Code, Invalid
@@ -88,10 +91,6 @@ class CronSchedule(TaskSchedule):
 
     def next_after(self, time: datetime) -> datetime:
         """Return the first due time that is later than `time`."""
-        # This import and that of `zoneinfo` are local, because a worker's child may resolve all
-        # lazy names. They would take the name `calendar` from a project that has such a module.
-        from cronsim import CronSim, CronSimError
-
         try:
             # From within the repeated hour, cronsim begins with times that have already passed.
             for local_time in CronSim(self._expression, time.astimezone(self.zone)):
@@ -156,8 +155,6 @@ def _split_fields(expression: str, seconds_first: bool) -> list[str]:
 def _load_zone(name: str) -> tzinfo:
     if name == "UTC":
         return UTC  # This one needs no time zone database.
-    from zoneinfo import ZoneInfo
-
     try:
         return ZoneInfo(name)
     except KeyError, ValueError, OSError:

@@ -37,16 +37,16 @@ Besides the public classes, the services and the CLI use only the names below, a
 worker's `options` and `run`.
 """
 
-lazy from dkv.recipes._work_queue.admin.append import build_append, place_imported
-lazy from dkv.recipes._work_queue.admin.check import DEFAULT_MAX_AGE_S, DEFAULT_MAX_DURATION_S
-lazy from dkv.recipes._work_queue.admin.check import find_problems as find_queue_problems
-lazy from dkv.recipes._work_queue.admin.failures import Failure, sample_failures
-lazy from dkv.recipes._work_queue.admin.listing import list_jobs
-lazy from dkv.recipes._work_queue.admin.methods import DEFAULT_LIMIT
-lazy from dkv.recipes._work_queue.admin.search import QueueScan
-lazy from dkv.recipes._work_queue.admin.status import read_status
-lazy from dkv.recipes._work_queue.feature_level import explain_level, require_level
-lazy from dkv.recipes._work_queue.keys import (
+from dkv.recipes._work_queue.admin.append import build_append, place_imported
+from dkv.recipes._work_queue.admin.check import DEFAULT_MAX_AGE_S, DEFAULT_MAX_DURATION_S
+from dkv.recipes._work_queue.admin.check import find_problems as find_queue_problems
+from dkv.recipes._work_queue.admin.failures import Failure, sample_failures
+from dkv.recipes._work_queue.admin.listing import list_jobs
+from dkv.recipes._work_queue.admin.methods import DEFAULT_LIMIT
+from dkv.recipes._work_queue.admin.search import QueueScan
+from dkv.recipes._work_queue.admin.status import read_status
+from dkv.recipes._work_queue.feature_level import explain_level, require_level
+from dkv.recipes._work_queue.keys import (
     JobKeys,
     QueueKeys,
     hash_name,

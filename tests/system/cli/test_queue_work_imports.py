@@ -53,7 +53,7 @@ def test_child_loads_neither_the_client_nor_asyncio_for_a_plain_handler(work) ->
     assert modules & {"shop", "asyncio", "zmq", "nacl"} == {"shop"}
 
 
-@pytest.mark.parametrize("names", ["logging ssl", "queue", "zmq"])
+@pytest.mark.parametrize("names", ["logging ssl", "random token", "zmq"])
 @pytest.mark.parametrize("prelude", ["", "import asyncio, logging; from dkv.recipes import Cache"])
 def test_files_of_the_project_do_not_replace_what_dkv_imports(
     work, kv: Client, tmp_path: Path, names: str, prelude: str
@@ -71,7 +71,15 @@ async def handle(job):
     assert [kv.get("held").text, kv.get("booked").text] == ["yes", "yes"]
 
 
-@pytest.mark.parametrize("module", ["calendar", "mailbox"])
+def test_directory_that_the_handler_puts_on_the_path_replaces_nothing(work, tmp_path: Path) -> None:
+    (tmp_path / "lib").mkdir()
+    for name in ("ssl", "json"):
+        (tmp_path / f"lib/{name}.py").write_text("raise RuntimeError")
+    source = "import sys; sys.path.insert(0, 'lib')\nasync def handle(job): print(job.json())"
+    assert work(source, "1")[0] == "1\n"
+
+
+@pytest.mark.parametrize("module", ["calendar", "queue"])
 def test_project_keeps_the_standard_names_that_dkv_does_not_import(work, module: str) -> None:
     assert work("def handle(job): print('mine')", "a", module=module)[0] == "mine\n"
 

@@ -25,10 +25,19 @@ from dkv.recipes._work_queue.processes.messages import (
     pop_message,
 )
 
-_SCRIPT = (
-    IMPORT_PREAMBLE
-    + "from dkv.recipes._work_queue.processes.child_main import main; main(int(sys.argv.pop()))"
-)
+# The packages around `child_main` export the whole library, so a child makes their imports lazy.
+# Elsewhere they are eager, because a test may be faking the time or the files at a first use.
+_SCRIPT = f"""{IMPORT_PREAMBLE}
+import dkv._security.errors
+mode = sys.get_lazy_imports()
+sys.set_lazy_imports("all")
+sys.set_lazy_imports_filter(lambda importer, name, names: name not in sys.modules)
+__import__("dkv.client"), __import__("dkv.recipes._work_queue.processes")
+sys.set_lazy_imports_filter(None)
+sys.set_lazy_imports(mode)
+from dkv.recipes._work_queue.processes.child_main import main
+main(int(sys.argv.pop()))
+"""
 # Under an infinite deadline, the guard would spare the processes that outlive the child.
 _NO_DEADLINE = sys.float_info.max
 # Two readings of the same deadline differ by less, so the guard is told only of real changes.

@@ -18,7 +18,7 @@ from dkv._host.resources import measure_resident_bytes
 from dkv._host.signals import leave_stopping_to_parent
 from dkv.recipes._checks import check_has_run, to_exc_info
 from dkv.recipes._work_queue.processes.child_job import ProcessJob
-from dkv.recipes._work_queue.processes.child_path import set_module_path
+from dkv.recipes._work_queue.processes.child_path import pin_modules
 from dkv.recipes._work_queue.processes.messages import (
     Finished,
     ParentChannel,
@@ -44,7 +44,8 @@ def main(channel_fd: int) -> None:
     with suppress(EOFError, ConnectionError):
         start = channel.receive()
         assert isinstance(start, Start)
-        set_module_path(start.module_path)
+        pin_modules(start.module_directories)
+        sys.path[:] = start.module_path
         start.cluster.install()
         try:
             runner = _JobRunner(channel, start.options)

@@ -1,49 +1,33 @@
-"""Gives a child the project's module path, without letting it replace the modules that dkv uses.
+"""Keeps the project's files from replacing the modules that a child imports late.
 
-A child starts quickly because it imports the client and asyncio only if a handler needs them. By
-then the project's directory is first on the path, and asyncio would take the project's `ssl.py` for
-its own. So if the project has such a file, the child imports everything before it changes the path.
+A child imports the client and asyncio only if a handler needs them. By then the project's directory
+is first on the path, and asyncio would take the project's `ssl.py` for its own. The parent has
+imported all of these, so the child takes each of the parent's modules from the same directory.
 """
 
 import os
 import sys
-from collections import Counter
-from collections.abc import Iterable
-from contextlib import suppress
-from importlib.machinery import PathFinder
-from types import LazyImportType
+from importlib.machinery import ModuleSpec, PathFinder
 
 
-def set_module_path(path: list[str]) -> None:
-    """Replace `sys.path`."""
-    added = Counter(path) - Counter(sys.path)
-    candidates = _list_names(added) & _list_names(sys.path) - sys.modules.keys()
-    if any(_find_file(name, sys.path) != _find_file(name, path) for name in candidates):
-        _resolve_lazy_imports()
-    sys.path[:] = path
+def locate_modules() -> dict[str, str]:
+    """Return the directory from which each top-level module of this process was imported."""
+    directories = {}
+    for name, module in sys.modules.copy().items():
+        # A child does not need `queue`, which is a likely name for a module of the project.
+        spec = None if "." in name or name == "queue" else getattr(module, "__spec__", None)
+        if spec and spec.name == name and spec.has_location:
+            location = os.path.dirname(spec.origin)
+            is_package = spec.submodule_search_locations is not None
+            directories[name] = os.path.dirname(location) if is_package else location
+    return directories
 
 
-def _list_names(directories: Iterable[str]) -> set[str]:
-    """Return the names of the modules in some directories, among other names."""
-    names = set()
-    for directory in directories:
-        with suppress(OSError):
-            names |= {name.partition(".")[0] for name in os.listdir(directory or ".")}
-    return names
+def pin_modules(directories: dict[str, str]) -> None:
+    """Import these modules from these directories, whatever `sys.path` becomes."""
 
+    class Finder:
+        def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+            return PathFinder.find_spec(name, [directories[name]]) if name in directories else None
 
-def _find_file(module: str, path: list[str]) -> str | None:
-    spec = PathFinder.find_spec(module, path)
-    return spec.origin if spec else None
-
-
-def _resolve_lazy_imports() -> None:
-    """Resolve the lazy names in dkv's modules, including the modules that this imports."""
-    done: set[str] = set()
-    while names := {name for name in sys.modules.copy() if name.startswith("dkv.")} - done:
-        done |= names
-        for module in map(sys.modules.get, names):
-            for name, value in vars(module).copy().items():
-                if isinstance(value, LazyImportType):
-                    with suppress(ImportError):  # It belongs to an extra that is not installed.
-                        getattr(module, name)
+    sys.meta_path.insert(sys.meta_path.index(PathFinder), Finder())

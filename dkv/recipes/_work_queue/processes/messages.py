@@ -36,6 +36,7 @@ class Start(NamedTuple):
 
     options: ProcessOptions
     module_path: list[str]
+    module_directories: dict[str, str]
     cluster: "ClusterAccess"  # noqa: UP037 (without quotes, this would import `lowlevel`)
 
 

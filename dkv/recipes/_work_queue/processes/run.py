@@ -17,6 +17,7 @@ from dkv._host.signals import add_signal_handlers, existing_signals
 from dkv.client import AsyncClient
 from dkv.recipes._base import Key, logger
 from dkv.recipes._work_queue.processes.attempt import Answer
+from dkv.recipes._work_queue.processes.child_path import locate_modules
 from dkv.recipes._work_queue.processes.messages import Start
 from dkv.recipes._work_queue.processes.options import DEFAULT_TTL_S, ProcessOptions
 from dkv.recipes._work_queue.processes.worker import ProcessWorker
@@ -69,7 +70,8 @@ def run_worker(
 
     async def run() -> None:
         async with AsyncClient(**client_options) as kv:
-            start = Start(options, [os.getcwd(), *sys.path], lowlevel.ClusterAccess(client_options))
+            cluster = lowlevel.ClusterAccess(client_options)
+            start = Start(options, [os.getcwd(), *sys.path], locate_modules(), cluster)
             sources = [AsyncWorkQueue(kv, name, ttl=ttl, **queue_options) for name in queues]
             await _work_until_signal(ProcessWorker(sources, start, ttl, answer))
 

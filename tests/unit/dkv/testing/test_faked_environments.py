@@ -63,6 +63,23 @@ with pyfakefs.fake_filesystem_unittest.Patcher(), pytest.raises(Misconfigured):
     Client()
 Client().close()
 """
+FIRST_USE = """
+import freezegun, pytest
+{imports}
+
+def test_first(request):
+    {fake}
+    with request.getfixturevalue("dkv_client").lock("a").hold():
+        pass
+
+def test_later(dkv_client):
+    with dkv_client.lock("a").hold():
+        pass
+    from dkv.recipes import WorkQueue
+    queue = WorkQueue(dkv_client, "q")
+    queue.put("a")
+    queue.pause()
+"""
 MOCKED_CLOCK = """
 from unittest import mock
 from dkv.testing import MemoryCluster
@@ -199,6 +216,21 @@ def test_examples_of_the_guide_pass(tool: str, tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(CONFTEST.format(tool))
     output = run_python("-m", "pytest", "-p", "dkv.pytest_plugin", directory=tmp_path)
     assert f" {guide.count('def test_')} passed" in output
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("imports", "fake"),
+    [
+        ("from dkv import Client", "request.getfixturevalue('fs')"),
+        ("import dkv.recipes", "request.getfixturevalue('fs')"),
+        ("import dkv.recipes", "freezegun.freeze_time('2024-03-01')(lambda: None)()"),
+    ],
+)
+def test_fake_leaves_later_tests_alone(imports: str, fake: str, tmp_path: Path) -> None:
+    (tmp_path / "test_app.py").write_text(FIRST_USE.format(imports=imports, fake=fake))
+    plugins = ["-p", "dkv.pytest_plugin", "-p", "pyfakefs.pytest_plugin"]
+    run_python("-m", "pytest", "--disable-plugin-autoload", *plugins, directory=tmp_path)
 
 
 @pytest.mark.ci
