@@ -28,7 +28,7 @@ _TIMEOUT_S = 90
 
 def build_go(directory: Path) -> list[str]:
     """Build the Go program in `directory`, and return its command. Skips the test without Go."""
-    _require("go")
+    _require("Go 1.27", "go")
     program = str(directory / "client")
     # A read-only module cache could not be removed with the tests' home directory.
     command = ["go", "build", "-buildvcs=false", "-modcacherw", "-o", program]
@@ -38,21 +38,22 @@ def build_go(directory: Path) -> list[str]:
 
 def build_jetcd(directory: Path) -> list[str]:
     """Like `build_go`, but for jetcd. Skips the test without Maven and a JDK."""
-    _require("mvn", "javac", "java")
+    _require("Maven 3.10", "mvn")
+    _require("JDK 25", "javac", "java")
     shutil.copytree(_SOURCES / "jetcd", directory, dirs_exist_ok=True)
     class_path = f"--class-path={directory}:{directory}/target/dependency/*"
     for command in (
         ["mvn", "--batch-mode", "--quiet", _COPY_DEPENDENCIES],
-        ["javac", class_path, "Main.java"],
+        ["javac", "--release=25", class_path, "Main.java"],
     ):
         subprocess.run(command, cwd=directory, check=True)
     return ["java", class_path, "Main"]
 
 
-def _require(*programs: str) -> None:
+def _require(tool: str, *programs: str) -> None:
     for name in programs:
         if not shutil.which(name):
-            pytest.skip(f"{name} is missing; see CONTRIBUTING.md#etcd-clients")
+            pytest.skip(f"needs {name} from {tool}; see CONTRIBUTING.md#etcd-clients")
 
 
 class Program:
