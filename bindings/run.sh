@@ -1,5 +1,6 @@
 #!/bin/sh
 # Builds and tests every binding whose toolchain is installed, and reports the others as skipped.
+# If GCC or CMake is missing or too old for the C++ client, micromamba installs it into build/tools.
 #
 #   run.sh [NAME...]
 #
@@ -36,20 +37,56 @@ check_counter_failover() {
   sh with_cluster.sh --kill "$@" --seconds 9
 }
 
-test_cpp() {
-  cmake -S cpp -B "$build/cpp" -DCMAKE_BUILD_TYPE=Release >/dev/null \
-    && cmake --build "$build/cpp" >/dev/null \
-    && ctest --test-dir "$build/cpp" --output-on-failure \
+# find_tool PROGRAM VERSION: prints the path of a PROGRAM of at least that version.
+find_tool() {
+  for tool in "$1" "$1-$2" "$build/tools/$1/bin/$1"; do
+    found=$("$tool" --version 2>/dev/null | grep -oE '[0-9]+(\.[0-9]+)+' | head -1)
+    printf '%s\n' "$2" "$found" | sort -CV && command -v "$tool" && return
+  done
+  return 1
+}
+
+# get_tool PROGRAM VERSION PACKAGE: like find_tool, but fetches a missing one. Each has its own
+# prefix, because the libraries beside the compiler take precedence over the system's.
+get_tool() {
+  find_tool "$1" "$2" && return
+  echo "Installing $1 $2 into build/tools/$1 ..." >&2
+  rm -rf "$build/tools/$1"
+  micromamba create --yes --quiet --prefix "$build/tools/$1" \
+    --override-channels --channel conda-forge "$3=$2" >&2 && find_tool "$1" "$2"
+}
+
+can_build_cpp() {
+  pkg-config --exists libzmq libsodium || return
+  command -v micromamba && return
+  find_tool cmake 4.4 && { [ -n "${CXX:-}" ] || find_tool g++ 16; }
+}
+
+# build_cpp SOURCE DIRECTORY OPTION: any warning fails the build.
+build_cpp() {
+  "$cmake" -S "$1" -B "$2" "$3" -DCMAKE_COMPILE_WARNING_AS_ERROR=ON \
+    -DCMAKE_LINK_WARNING_AS_ERROR=ON >/dev/null && "$cmake" --build "$2" >/dev/null
+}
+
+test_cpp() (
+  cmake=$(get_tool cmake 4.4 cmake) && CXX=${CXX:-$(get_tool g++ 16 gxx)} || exit
+  # conda-forge's compiler sees the system's headers and libraries only with this flag.
+  case $($CXX -dumpmachine) in *-conda-*) CXXFLAGS="--sysroot=/ ${CXXFLAGS:-}" ;; esac
+  export CXX CXXFLAGS
+  # CMake would keep the compiler and the flags of an earlier build.
+  toolchain=$(echo "$cmake $CXX ${CXXFLAGS:-}" && $CXX --version)
+  [ "$toolchain" = "$(cat "$build/cpp/toolchain" 2>/dev/null)" ] || rm -rf "$build/cpp"
+  mkdir -p "$build/cpp" && echo "$toolchain" >"$build/cpp/toolchain" \
+    && build_cpp cpp "$build/cpp" -DCMAKE_BUILD_TYPE=Release \
+    && "${cmake%/*}/ctest" --test-dir "$build/cpp" --output-on-failure \
     && check_conformance "$build/cpp/dkv-driver" \
     && check_cleanup "$build/cpp/dkv-driver" \
     && check_counter_program "$build/cpp/dkv-counter" \
     && rm -rf "$build/cpp-installed" "$build/cpp-example" \
-    && cmake --install "$build/cpp" --prefix "$build/cpp-installed" >/dev/null \
-    && cmake -S cpp/example -B "$build/cpp-example" -DCMAKE_PREFIX_PATH="$build/cpp-installed" \
-      >/dev/null \
-    && cmake --build "$build/cpp-example" >/dev/null \
+    && "$cmake" --install "$build/cpp" --prefix "$build/cpp-installed" >/dev/null \
+    && build_cpp cpp/example "$build/cpp-example" -DCMAKE_PREFIX_PATH="$build/cpp-installed" \
     && sh with_cluster.sh sh cpp/test/readme.sh "$build/cpp-example"
-}
+)
 
 test_ruby() {
   (cd ruby && rake test) \
@@ -90,7 +127,7 @@ test_rust() {
 
 # binding NAME COMMAND PROBE: tests a binding if COMMAND exists and the dependency PROBE succeeds.
 binding() {
-  if ! command -v "$2" >/dev/null || ! sh -c "$3" >/dev/null 2>&1; then
+  if ! command -v "$2" >/dev/null || ! eval "$3" >/dev/null 2>&1; then
     echo "$1: skipped, toolchain not installed (see bindings/$1/README.md)"
     return
   fi
@@ -101,7 +138,7 @@ binding() {
 mkdir -p "$build"
 for name in ${*:-cpp ruby rust}; do
   case $name in
-    cpp) binding cpp cmake 'pkg-config --exists libzmq libsodium' ;;
+    cpp) binding cpp pkg-config can_build_cpp ;;
     ruby) binding ruby rake 'ruby -e "require %q(ffi-rzmq); require %q(msgpack)"' ;;
     rust) binding rust cargo 'pkg-config --exists libzmq' ;;
     *) echo "unknown binding '$name'; choose cpp, ruby or rust"; failed="$failed $name" ;;

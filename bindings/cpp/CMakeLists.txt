@@ -1,13 +1,21 @@
-cmake_minimum_required(VERSION 3.21)
+cmake_minimum_required(VERSION 4.4)
 project(dkv VERSION 3.0.0 DESCRIPTION "C++ client for dkv, a replicated key-value store"
   LANGUAGES CXX)
 set(dkv_prerelease "")  # such as "-dev.0", because a CMake version can only have numbers
 option(DKV_BUILD_TESTS "Build the tests and benchmark programs" ${PROJECT_IS_TOP_LEVEL})
 
+# An older GCC accepts -std=c++23, but lacks parts of its library.
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 16)
+  message(FATAL_ERROR "dkv needs GCC 16, and ${CMAKE_CXX_COMPILER} is ${CMAKE_CXX_COMPILER_VERSION}. "
+    "See ${PROJECT_SOURCE_DIR}/README.md, then configure again with --fresh.")
+endif()
+
 if(PROJECT_IS_TOP_LEVEL AND NOT CMAKE_BUILD_TYPE)
   set(CMAKE_BUILD_TYPE Release)
 endif()
 set(CMAKE_CXX_EXTENSIONS OFF)
+set(CMAKE_CXX_SCAN_FOR_MODULES OFF)  # A scanned file is left out of the unity build.
+add_compile_options(-Wall -Wextra -Wpedantic)
 
 include(GNUInstallDirs)
 find_package(Threads REQUIRED)
@@ -26,7 +34,7 @@ add_library(dkv::dkv ALIAS dkv)
 set_target_properties(dkv PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0
   POSITION_INDEPENDENT_CODE ON
   VERSION ${PROJECT_VERSION} SOVERSION ${PROJECT_VERSION_MAJOR}.${PROJECT_VERSION_MINOR})
-target_compile_features(dkv PUBLIC cxx_std_20)
+target_compile_features(dkv PUBLIC cxx_std_23)
 target_include_directories(dkv PUBLIC
   $<BUILD_INTERFACE:${PROJECT_SOURCE_DIR}/include> $<INSTALL_INTERFACE:${CMAKE_INSTALL_INCLUDEDIR}>)
 target_include_directories(dkv SYSTEM PUBLIC ${DKV_MSGPACK_INCLUDE})
@@ -46,7 +54,6 @@ install(FILES LICENSE README.md TYPE DOC)
 if(NOT DKV_BUILD_TESTS)
   return()
 endif()
-target_compile_options(dkv PRIVATE -Wall -Wextra -Wpedantic -Werror)
 
 foreach(program driver bench counter contender)
   add_executable(dkv-${program} programs/${program}.cpp)

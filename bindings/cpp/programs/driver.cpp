@@ -76,8 +76,8 @@ class Command {
 // The current lease or lock. It needs no mutex, because the suite sends these commands one at a
 // time.
 struct HeldResources {
-  std::optional<dkv::Lease> lease;
-  std::optional<dkv::LockGuard> lock;
+  std::optional<dkv::Lease> lease = {};
+  std::optional<dkv::LockGuard> lock = {};
 };
 
 std::string run_txn(dkv::Client& kv, const HeldResources& held, const Command& command) {

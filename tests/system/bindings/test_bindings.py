@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-TIMEOUT_S = 900
+TIMEOUT_S = 1800
 
 
 @pytest.mark.timeout(TIMEOUT_S)
