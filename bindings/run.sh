@@ -9,13 +9,15 @@
 # Python client for one lock during failovers. Continues after a failure, then exits with code 1.
 set -u
 cd "$(dirname "$0")" || exit 1
-build=$PWD/../build
+root=$(cd .. && pwd)
+build=$root/build
 failed=
 passed=
 
 # check_conformance DRIVER...: the driver must follow all rules and advice, with every feature.
 check_conformance() {
-  PYTHONPATH=.. ../.venv/bin/python -m bindings.conformance -- "$@" >"$build/conformance.log" 2>&1 \
+  PYTHONPATH=.. "$root/.venv/bin/python" -m bindings.conformance -- "$@" \
+    >"$build/conformance.log" 2>&1 \
     && ! grep -q -e 'does not offer' -e 'advice is not followed' "$build/conformance.log" \
     && tail -1 "$build/conformance.log" && return
   cat "$build/conformance.log"
@@ -24,7 +26,7 @@ check_conformance() {
 
 # check_cleanup DRIVER...: a revocation must not overtake the grant that it undoes.
 check_cleanup() {
-  PYTHONPATH=.. ../.venv/bin/python -m tests.system.bindings.cleanup_check "$@"
+  PYTHONPATH=.. "$root/.venv/bin/python" -m tests.system.bindings.cleanup_check "$@"
 }
 
 # check_counter_program PROGRAM...: it must detect a lost write, and tolerate a delayed one.
@@ -108,7 +110,7 @@ check_rust_package() (
     && awk '/^```/ { file = /rust/ ? "src/bin/readme-" ++n ".rs" : ""; next } file { print >file }' \
       "dkv-$version/README.md" \
     && cargo add --quiet dkv --path "dkv-$version" && cargo build --quiet \
-    && cd "$CARGO_TARGET_DIR/debug" && sh "$build/../bindings/with_cluster.sh" sh -ec '
+    && cd "$CARGO_TARGET_DIR/debug" && sh "$root/bindings/with_cluster.sh" sh -ec '
       test "$(./readme-1 | xargs)" = "written: true seen: done"
       mkfifo "$0/output"
       ./readme-2 a >"$0/output" &
