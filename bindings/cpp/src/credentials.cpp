@@ -167,7 +167,7 @@ auto with_error_context(const std::string& subject, Read read) {
 // Drops a byte order mark, and rejects UTF-16, which is full of null bytes.
 std::string decode_text(std::string_view bytes, const std::string& name) {
   constexpr auto byte_order_mark = "\xef\xbb\xbf"sv;
-  if (bytes.find('\0') != std::string_view::npos)
+  if (bytes.contains('\0'))
     reject(name + " is not UTF-8 text; convert it to UTF-8 if it is in another encoding, such as "
                   "the UTF-16 of Windows PowerShell's `>`");
   if (bytes.starts_with(byte_order_mark)) bytes.remove_prefix(byte_order_mark.size());
@@ -176,7 +176,7 @@ std::string decode_text(std::string_view bytes, const std::string& name) {
 
 std::string quote_for_shell(const std::string& path) {
   const auto is_safe = [](unsigned char byte) {
-    return std::isalnum(byte) || "/._-"sv.find(byte) != std::string_view::npos;
+    return std::isalnum(byte) || "/._-"sv.contains(byte);
   };
   if (std::ranges::all_of(path, is_safe)) return path;
   std::string quoted = "'";
@@ -359,7 +359,7 @@ Credentials read_credentials(const std::string& trust_path, const std::string& c
 
 bool is_bundle_text(const std::string& bundle) {
   // Text in UTF-16 has null bytes, which no path has.
-  return bundle.find("-----BEGIN ") != std::string::npos || bundle.find('\0') != std::string::npos;
+  return bundle.contains("-----BEGIN ") || bundle.contains('\0');
 }
 
 Credentials read_bundle(const std::string& bundle, const std::string& passphrase,

@@ -1,5 +1,7 @@
 #include "event_buffer.hpp"
 
+#include <ranges>
+
 #include "results.hpp"
 
 namespace dkv {
@@ -8,7 +10,7 @@ EventBuffer::EventBuffer(std::shared_ptr<Engine> engine, std::shared_ptr<Poller>
                          std::vector<Event> initial, std::stop_token stop)
     : engine_(std::move(engine)),
       poller_(std::move(poller)),
-      events_(std::move_iterator(initial.begin()), std::move_iterator(initial.end())),
+      events_(std::from_range, initial | std::views::as_rvalue),
       on_stop_(std::move(stop), [this] { this->stop(); }) {}
 
 std::optional<Event> EventBuffer::next(TimePoint deadline) {

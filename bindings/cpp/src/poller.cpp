@@ -1,5 +1,7 @@
 #include "poller.hpp"
 
+#include <ranges>
+
 #include "results.hpp"
 
 namespace dkv {
@@ -50,8 +52,8 @@ Arguments Poller::arguments() const {
 std::vector<Event> Poller::consume(const msgpack::object& result) {
   auto [changes, cursor, complete_revision] =
       elements<std::vector<msgpack::object>, std::string, std::int64_t>(result);
-  std::vector<Event> arrived;  // Decode first, so that an error leaves the state unchanged.
-  std::ranges::transform(changes, std::back_inserter(arrived), read_event);
+  // Decode first, so that an error leaves the state unchanged.
+  auto arrived = changes | std::views::transform(read_event) | std::ranges::to<std::vector>();
   std::ranges::move(arrived, std::back_inserter(partial_));
   cursor_ = std::move(cursor);
   complete_revision_ = complete_revision;

@@ -11,7 +11,7 @@ namespace dkv {
 inline std::string redact(const std::string& text) {
   constexpr std::size_t bytes_max = 255;
   constexpr std::size_t base64_run_min = 40;
-  bool suspect = text.size() > bytes_max || text.find("-----") != std::string::npos ||
+  bool suspect = text.size() > bytes_max || text.contains("-----") ||
                  text.find('@', text.find(':')) != std::string::npos;
   std::size_t base64_run = 0;
   bool has_capital = false;

@@ -247,7 +247,7 @@ void test_handles_outliving_the_client(dkv::Client& kv) {
   auto reader = std::async(std::launch::async,
                            [&] { return error_code_of<dkv::Rejected>([&] { watch.next(); }); });
   client.reset();
-  check(!lock.is_held() && lock.lost().get().find("closed") != std::string::npos,
+  check(!lock.is_held() && lock.lost().get().contains("closed"),
         "a lock is lost with its client");
   check(!lock.release() && reader.get() == "connection_lost",
         "release and watch fail after the client closes");
@@ -296,7 +296,7 @@ class CapturedLog : std::streambuf {
 
   bool contains(const std::string& part) {
     const std::lock_guard lock(mutex_);
-    return text_.find(part) != std::string::npos;
+    return text_.contains(part);
   }
 
   void expect(const std::string& part) {

@@ -116,7 +116,7 @@ void test_unreachable_cluster() {
   } catch (const dkv::Rejected& error) {
     message = error.what();
   }
-  check(message.find("127.0.0.1:1: cannot connect") != std::string::npos,
+  check(message.contains("127.0.0.1:1: cannot connect"),
         "the error names the unreachable endpoint");
 }
 
@@ -131,7 +131,7 @@ void test_bundles() {
         "explicit endpoints override the bundle");
   check(error_message_of<dkv::Rejected>([&] {
           dkv::Client({.bundle = without_endpoints});
-        }).find("has no endpoints") != std::string::npos,
+        }).contains("has no endpoints"),
         "a bundle without endpoints is rejected");
   check(error_code_of<dkv::Rejected>([&] { dkv::Client({.key = "k", .bundle = bundle}); }) ==
             "bad_request",

@@ -347,8 +347,8 @@ void bundles_are_validated() {
   const auto check_rejected = [&](const std::string& text, const std::string& reason,
                                   mode_t mode = 0600) {
     const auto error = error_message_of<dkv::Rejected>([&] { read(text, mode); });
-    check(error.starts_with("credentials") && error.find("app.dkvkey") != std::string::npos &&
-              error.find(reason) != std::string::npos,
+    check(error.starts_with("credentials") && error.contains("app.dkvkey") &&
+              error.contains(reason),
           "a bundle is refused with '" + reason + "', not with: " + error);
   };
   const auto credentials = read(bundle);
