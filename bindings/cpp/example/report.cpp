@@ -1,5 +1,5 @@
 #include <dkv/client.hpp>
-#include <iostream>
+#include <print>
 
 int main(int, char** argv) {
   dkv::Client kv({.bundle = argv[1]});
@@ -10,7 +10,7 @@ int main(int, char** argv) {
     if (!done) return 1;  // the lock was lost, and nothing was written
   }
   for (const auto& event : changes) {  // each change once, and in order
-    std::cout << event.key << " = " << event.value << std::endl;
+    std::println("{} = {}", event.key, event.value);
     if (event.key == "reports/today") break;
   }
 }

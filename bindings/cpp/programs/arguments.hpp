@@ -3,8 +3,8 @@
 
 #include <algorithm>
 #include <cstdlib>
-#include <iostream>
 #include <map>
+#include <print>
 #include <sstream>
 #include <string>
 
@@ -54,11 +54,12 @@ inline Arguments read_arguments(int argc, char** argv, std::map<std::string, int
     } else if (number != parsed.numbers.end() && std::atoi(value.c_str()) > 0) {
       number->second = std::atoi(value.c_str());
     } else {
-      std::cerr << "usage: " << argv[0]
-                << " --endpoints HOST:PORT,... --trust FILE --certificate FILE --key FILE";
+      std::print(stderr,
+                 "usage: {} --endpoints HOST:PORT,... --trust FILE --certificate FILE --key FILE",
+                 argv[0]);
       for (const auto& [option, default_value] : parsed.numbers)
-        std::cerr << " --" << option << ' ' << default_value;
-      std::cerr << "\n";
+        std::print(stderr, " --{} {}", option, default_value);
+      std::print(stderr, "\n");
       std::exit(2);
     }
   }

@@ -2,8 +2,8 @@
 
 #include <algorithm>
 #include <chrono>
-#include <cstdio>
 #include <deque>
+#include <print>
 
 #include "arguments.hpp"
 
@@ -48,11 +48,11 @@ int main(int argc, char** argv) {
       return completed == 0 ? 0.0
                             : latencies_ms[static_cast<std::size_t>(fraction * (completed - 1))];
     };
-    std::printf("%.0f puts/s, %.0f completed, %d errors, p50 %.1f ms, p99 %.1f ms\n",
-                completed / elapsed.count(), completed, errors, percentile(0.5), percentile(0.99));
+    std::println("{:.0f} puts/s, {:.0f} completed, {} errors, p50 {:.1f} ms, p99 {:.1f} ms",
+                 completed / elapsed.count(), completed, errors, percentile(0.5), percentile(0.99));
     return errors > 0;
   } catch (const dkv::Error& error) {
-    std::fprintf(stderr, "%s\n", error.what());
+    std::println(stderr, "{}", error.what());
     return 1;
   }
 }

@@ -7,6 +7,7 @@
 // REVISION VALUE` for each, then `held TOKEN FROM TO` (CLOCK_MONOTONIC, ns) or `lost TOKEN`.
 
 #include <cstdlib>
+#include <format>
 #include <iostream>
 #include <syncstream>
 #include <thread>
@@ -32,7 +33,7 @@ std::int64_t now_ns() {
 void run_critical_section(dkv::Client& kv, const dkv::LockGuard& lock, const std::string& name,
                           const std::string& key) {
   const auto write = [&](const std::string& step) {
-    const auto value = step + ':' + name + ':' + std::to_string(lock.token());
+    const auto value = std::format("{}:{}:{}", step, name, lock.token());
     const auto result = kv.txn({.when = {lock.fence()}, .then = {dkv::Do::put(key, value)}});
     if (result.succeeded) print_line("wrote", result.store_revision, value);
   };

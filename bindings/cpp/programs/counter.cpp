@@ -5,7 +5,8 @@
 // thread reads the key. If the write is not visible, it stays in doubt: it can still be applied
 // until the key's revision changes. Prints `exact` and exits with code 0 if all counters match.
 
-#include <cstdio>
+#include <format>
+#include <print>
 #include <stdexcept>
 #include <thread>
 
@@ -40,7 +41,7 @@ class Counter {
       verify();
       exact = true;
     } catch (const std::exception& error) {
-      std::fprintf(stderr, "%s: %s\n", key_.c_str(), error.what());
+      std::println(stderr, "{}: {}", key_, error.what());
     }
   }
 
@@ -99,7 +100,7 @@ class Counter {
   }
 
   static std::string describe(State state) {
-    return std::to_string(state.count) + " at revision " + std::to_string(state.revision);
+    return std::format("{} at revision {}", state.count, state.revision);
   }
 
   dkv::Client& kv_;
@@ -131,8 +132,8 @@ int main(int argc, char** argv) {
     sum.applied_late += counter.stats.applied_late;
     sum.rejected += counter.stats.rejected;
   }
-  std::printf("%s: %ld acknowledged, %ld uncertain (%ld of them applied late), %ld rejected\n",
-              exact ? "exact" : "NOT EXACT", sum.acknowledged, sum.uncertain, sum.applied_late,
-              sum.rejected);
+  std::println("{}: {} acknowledged, {} uncertain ({} of them applied late), {} rejected",
+               exact ? "exact" : "NOT EXACT", sum.acknowledged, sum.uncertain, sum.applied_late,
+               sum.rejected);
   return exact ? 0 : 1;
 }

@@ -2,6 +2,7 @@
 // only the public API, and writes the result to stdout.
 
 #include <condition_variable>
+#include <iostream>
 #include <sstream>
 #include <thread>
 

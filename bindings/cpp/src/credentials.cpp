@@ -7,6 +7,7 @@
 #include <cctype>
 #include <cerrno>
 #include <ctime>
+#include <format>
 #include <fstream>
 #include <map>
 #include <sstream>
@@ -196,8 +197,8 @@ std::string read_file(const std::string& path, std::size_t bytes_max) {
   }
   bytes.resize(static_cast<std::size_t>(file.gcount()));
   if (bytes.size() > bytes_max)
-    reject(path + " is too large (over " + std::to_string(bytes_max) +
-           " bytes); check that it is the right file");
+    reject(std::format("{} is too large (over {} bytes); check that it is the right file", path,
+                       bytes_max));
   return decode_text(bytes, path);
 }
 

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <ctime>
+#include <format>
 #include <system_error>
 
 namespace dkv {
@@ -77,8 +78,8 @@ MessageRef Engine::submit(Message message) {
   if (outstanding_ >= outstanding_max && !is_engine_thread() && !message.is_cleanup)
     return reject(Failure::not_applied(
         "busy",
-        "too many requests in flight (limit " + std::to_string(outstanding_max) +
-            "); wait for some to complete",
+        std::format("too many requests in flight (limit {}); wait for some to complete",
+                    outstanding_max),
         "later"));
   std::unique_lock lock(mutex_);
   if (stopping_) {
@@ -261,9 +262,9 @@ void Engine::send(const MessageRef& shared) {
   if (message.operations.size() > std::max(request_bytes_guaranteed, operation_bytes_max_.load())) {
     if (operation_bytes_max_ == 0) return;
     message.last_failure = Failure::not_applied(
-        "too_large", "request is too large (" + std::to_string(message.operations.size()) +
-                         " bytes, limit " + std::to_string(operation_bytes_max_.load()) +
-                         "); split it into smaller requests");
+        "too_large",
+        std::format("request is too large ({} bytes, limit {}); split it into smaller requests",
+                    message.operations.size(), operation_bytes_max_.load()));
     return fail(message);
   }
   auto* node = nodes_->choose(message.kind != Kind::read, now_);

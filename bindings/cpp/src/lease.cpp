@@ -1,6 +1,6 @@
 #include "dkv/lease.hpp"
 
-#include <sstream>
+#include <format>
 
 #include "lease_keeper.hpp"
 
@@ -33,9 +33,7 @@ Milliseconds Lease::left() const noexcept { return keeper_ ? keeper_->left() : M
 
 void Lease::check() const {
   if (is_held()) return;
-  std::ostringstream message;
-  message << "lease " << std::hex << id() << " is not held: " << keeper().loss_reason();
-  throw LeaseLost(message.str());
+  throw LeaseLost(std::format("lease {:x} is not held: {}", id(), keeper().loss_reason()));
 }
 
 std::shared_future<std::string> Lease::lost() const { return keeper().lost(); }

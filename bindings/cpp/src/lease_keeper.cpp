@@ -1,7 +1,7 @@
 #include "lease_keeper.hpp"
 
 #include <ctime>
-#include <sstream>
+#include <format>
 
 namespace dkv {
 namespace {
@@ -26,12 +26,6 @@ std::int64_t random_id() {
   return std::uniform_int_distribution<std::int64_t>(1, id_max)(random);
 }
 
-std::string renewal_action(std::int64_t id) {
-  std::ostringstream action;
-  action << "renew lease " << std::hex << id;
-  return action.str();
-}
-
 }  // namespace
 
 nanoseconds uptime() {
@@ -44,7 +38,7 @@ LeaseKeeper::LeaseKeeper(std::shared_ptr<Engine> engine, Milliseconds timeout)
     : id(random_id()),
       engine_(std::move(engine)),
       timeout_(timeout),
-      retry_log_(renewal_action(id)) {}
+      retry_log_(std::format("renew lease {:x}", id)) {}
 
 // No locking is needed here, because no other thread sees this object before the first tick.
 void LeaseKeeper::begin(Client& kv, const std::function<std::int64_t()>& grant) {

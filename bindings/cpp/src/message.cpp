@@ -1,6 +1,6 @@
 #include "message.hpp"
 
-#include <sstream>
+#include <format>
 
 namespace dkv {
 namespace {
@@ -114,9 +114,7 @@ Milliseconds Message::next_backoff(std::minstd_rand& random) {
 std::string Message::describe_timeout() const {
   if (!timeout) return "request timed out";
   const std::chrono::duration<double> seconds = *timeout + poll_wait;
-  std::ostringstream text;
-  text << "request timed out after " << seconds.count() << 's';
-  return text.str();
+  return std::format("request timed out after {:g}s", seconds.count());
 }
 
 Failure Message::final_failure() const {

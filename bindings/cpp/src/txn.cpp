@@ -1,6 +1,7 @@
 #include "dkv/txn.hpp"
 
 #include <algorithm>
+#include <format>
 
 #include "results.hpp"
 #include "wire.hpp"
@@ -117,8 +118,7 @@ Do Do::txn(Txn txn) {
   auto otherwise = add_branch(txn.otherwise);
   if (depth > depth_max)
     throw Rejected(Failure::not_applied(
-        "txn_too_large",
-        "transaction is nested more than " + std::to_string(depth_max) + " levels deep"));
+        "txn_too_large", std::format("transaction is nested more than {} levels deep", depth_max)));
   auto decode = [then = std::move(then), otherwise = std::move(otherwise)](
                     const msgpack::object& result, std::int64_t revision) {
     const auto [succeeded, results] = elements<bool, std::vector<msgpack::object>>(result);

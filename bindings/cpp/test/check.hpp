@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdio>
+#include <print>
 #include <string>
 
 inline int failed_checks = 0;
@@ -9,12 +10,12 @@ inline int failed_checks = 0;
 inline void check(bool condition, const std::string& description) {
   if (condition) return;
   ++failed_checks;
-  std::printf("FAILED: %s\n", description.c_str());
+  std::println("FAILED: {}", description);
   std::fflush(stdout);  // the test may hang next
 }
 
 inline int report_results() {
-  if (failed_checks == 0) std::puts("all checks passed");
+  if (failed_checks == 0) std::println("all checks passed");
   return failed_checks != 0;
 }
 

@@ -2,6 +2,8 @@
 // kills each node. The increment is a plain read and write, so only the lock prevents lost updates.
 
 #include <cstdlib>
+#include <format>
+#include <print>
 #include <utility>
 
 #include "check.hpp"
@@ -21,7 +23,7 @@ void count_until(Clock::time_point deadline) {
     const auto lock = kv.acquire("counting", {.ttl = 1h});
     const auto item = kv.get("count");
     const auto next = item ? std::stoll(item->value) + 1 : 1;
-    const auto value = std::to_string(next) + ' ' + std::to_string(lock.token());
+    const auto value = std::format("{} {}", next, lock.token());
     if (!kv.txn({.when = {lock.fence()}, .then = {dkv::Do::put("count", value)}}).succeeded)
       throw std::runtime_error("the lock was lost");
   } while (Clock::now() < deadline);
@@ -52,6 +54,6 @@ int main() {
   kv.erase("count");
   check(watcher.get() == count, "no event is missing");
   check(kv.list(dkv::prefix("counting/")).items.empty(), "no key is left");
-  std::printf("%lld increments\n", static_cast<long long>(count));
+  std::println("{} increments", count);
   return report_results();
 }

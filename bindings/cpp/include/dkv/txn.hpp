@@ -3,7 +3,7 @@
 //     auto done = kv.txn({.when = {Compare::value("a") == "1", lock.fence()},
 //                         .then = {Do::put("a", "2"), Do::add("changes")},
 //                         .otherwise = {Do::get("a")}});
-//     if (!done) std::cout << done.results[0].item()->value;
+//     if (!done) std::println("{}", done.results[0].item()->value);
 //
 /// `when`, `then` and `otherwise` each hold at most 128 elements, and a branch may modify a key
 /// only once. If an operation fails, nothing is applied and the error's `failure().txn_index` is
