@@ -126,22 +126,22 @@ std::future<Value> Client::start(std::string name, Arguments arguments, const Ca
                                  std::function<Value(const Response&)> decode) {
   if (engine_->is_engine_thread())
     bad_request("calling the client from a stop callback would deadlock; use another thread");
-  const auto promise = std::make_shared<std::promise<Value>>();
-  auto future = promise->get_future();
+  std::promise<Value> promise;
+  auto future = promise.get_future();
   const auto kind = options.kind.value_or(kind_of(name));
-  const auto on_complete = [promise, kind,
-                            decode = std::move(decode)](const Message::Outcome& outcome) {
+  auto on_complete = [promise = std::move(promise), kind,
+                      decode = std::move(decode)](const Message::Outcome& outcome) mutable {
     if (const auto* failure = std::get_if<Failure>(&outcome))
-      return promise->set_exception(to_exception(*failure));
+      return promise.set_exception(to_exception(*failure));
     try {
-      promise->set_value(decode(std::get<Response>(outcome)));
+      promise.set_value(decode(std::get<Response>(outcome)));
     } catch (const msgpack::type_error&) {
-      promise->set_exception(to_exception(bad_reply(kind)));
+      promise.set_exception(to_exception(bad_reply(kind)));
     }
   };
   const auto timeout = options.timeout.value_or(timeout_);
   Message message(std::move(name), std::move(arguments), kind, deadline_after(timeout),
-                  on_complete);
+                  std::move(on_complete));
   message.timeout = timeout;
   engine_->submit(std::move(message));
   return future;

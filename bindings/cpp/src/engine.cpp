@@ -526,7 +526,7 @@ void Engine::fail(Message& message) {
 
 void Engine::settle(Message& message, std::size_t index, const Message::Outcome& outcome) {
   if (index >= message.calls.size() || !message.calls[index]) return;
-  const auto callback = std::exchange(message.calls[index], nullptr);
+  auto callback = std::exchange(message.calls[index], nullptr);
   --outstanding_;
   if (--message.unsettled == 0) {
     for (const auto id : message.attempts) attempts_.erase(id);

@@ -41,8 +41,8 @@ Message::Message(std::string name_, Arguments arguments, Kind kind_, TimePoint d
       kind(kind_),
       must_send_alone(needs_own_message(name, arguments)),
       poll_wait(poll_wait_of(name, arguments)),
-      deadline(deadline_ + poll_wait),
-      calls{std::move(callback)} {
+      deadline(deadline_ + poll_wait) {
+  calls.push_back(std::move(callback));
   arguments.insert(arguments.begin(), Text{name});
   operations = pack(arguments);
 }

@@ -37,7 +37,7 @@ struct Message {
   static constexpr std::size_t batch_size_max = 256;
   using Outcome = std::variant<Response, Failure>;
   // Called once, from the engine's thread. A failure is Uncertain unless `applied` is "no".
-  using Callback = std::function<void(const Outcome&)>;
+  using Callback = std::move_only_function<void(const Outcome&)>;
 
   Message(std::string name, Arguments arguments, Kind kind, TimePoint deadline, Callback callback);
 

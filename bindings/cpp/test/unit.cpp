@@ -160,7 +160,8 @@ void only_compatible_calls_are_batched() {
         "two deadlines");
   auto large = message(Kind::session_write);
   large.operations.resize(64 * 1024);
-  check(!merges(message(Kind::session_write), large), "a large operation is not batched");
+  check(!merges(message(Kind::session_write), std::move(large)),
+        "a large operation is not batched");
 }
 
 void backoff_is_exponential_with_jitter() {
