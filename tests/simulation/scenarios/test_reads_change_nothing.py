@@ -23,6 +23,7 @@ from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.leases import LeasedKeys, Leases
 from dkv_actors.core.kv.sorted_set import SortedSet
 from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import Steps
 from dkv_actors.core.limits import StateLimits
 from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
 from tests.support.protocol.random_operations import KEYS, WRITES, RandomOperations
@@ -172,7 +173,7 @@ def test_reads_change_nothing(seed: int) -> None:
 
 
 def is_mutable(hint: Any) -> bool:
-    if get_origin(hint) in (tuple, frozenset, Iterator, Generator, UnionType):
+    if get_origin(hint) in (tuple, frozenset, Iterator, Generator, Steps, UnionType):
         return any(map(is_mutable, get_args(hint)))
     is_frozen_struct = hasattr(hint, "__struct_config__") and hint.__struct_config__.frozen
     if is_frozen_struct or hasattr(hint, "_fields"):
