@@ -5,7 +5,6 @@ import math
 import shutil
 import subprocess
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -13,6 +12,7 @@ from urllib.request import urlopen
 
 import pytest
 
+from tests.support.processes.metrics import suppress_http_errors
 from tests.support.processes.ports import free_ports
 
 
@@ -53,7 +53,7 @@ class Prometheus:
 
     def has_data(self, query: str) -> bool:
         """Whether the query returns at least one sample that is not NaN."""
-        with suppress(OSError), urlopen(self._url + urlencode({"query": query})) as response:
+        with suppress_http_errors(), urlopen(self._url + urlencode({"query": query})) as response:
             samples = json.load(response)["data"]["result"]
             return any(not math.isnan(float(sample["value"][1])) for sample in samples)
         return False

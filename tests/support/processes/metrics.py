@@ -1,8 +1,10 @@
 """Reads the metrics and health checks of a `Cluster(metrics=True)`."""
 
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 from typing import NamedTuple
+from urllib.error import HTTPError
 
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
@@ -21,6 +23,16 @@ def http_get(host: str, port: int, path: str, timeout_s: float = WAIT_TIMEOUT_S)
         connection.request("GET", path)
         response = connection.getresponse()
         return HttpResponse(response.status, response.read().decode())
+
+
+@contextmanager
+def suppress_http_errors() -> Iterator[None]:
+    """Like `suppress(OSError)` around `urlopen`, but close the response that an error holds."""
+    with suppress(OSError):
+        try:
+            yield
+        except HTTPError as error:
+            error.close()
 
 
 def probe(cluster: Cluster, name: str, path: str) -> HttpResponse:

@@ -20,6 +20,7 @@ from dkv_services.check.linearizability.recorder import Recorder
 from tests.support.compatibility import next_release
 from tests.support.external.docker import find_compose_command
 from tests.support.external.external_commands import run
+from tests.support.processes.metrics import suppress_http_errors
 from tests.support.protocol.raw_client import RawClient, RawResponse
 from tests.support.waiting import wait_until
 from tests.support.workload.runner import Workload
@@ -50,7 +51,7 @@ def peers_of(node: str) -> list[str]:
 
 
 def _responds_ok(url: str) -> bool:
-    with suppress(OSError), urlopen(url, timeout=3.0) as response:
+    with suppress_http_errors(), urlopen(url, timeout=3.0) as response:
         return bool(response.status == 200)
     return False
 

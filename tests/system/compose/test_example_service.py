@@ -3,7 +3,6 @@
 import json
 import os
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import partial
 from typing import Any
 from urllib.request import Request, urlopen
@@ -12,6 +11,7 @@ import pytest
 
 from tests.support.external.docker import find_base_image
 from tests.support.external.external_commands import MissingPrerequisiteError, run
+from tests.support.processes.metrics import suppress_http_errors
 from tests.support.waiting import wait_until
 from tests.system.compose.guide import copy_source, read_blocks
 
@@ -46,7 +46,7 @@ def wait_for(replica: str, path: str, /, **fields: object) -> dict[str, Any]:
     """Wait for a successful response that includes these fields, and return it."""
 
     def matching_response() -> dict[str, Any] | None:
-        with suppress(OSError):
+        with suppress_http_errors():
             response = call(replica, path)
             return response if fields.items() <= response.items() else None
         return None

@@ -3,11 +3,11 @@
 import signal
 import urllib.request
 from collections.abc import Iterator
-from contextlib import suppress
 
 import pytest
 
 from tests.support.processes.local import Local
+from tests.support.processes.metrics import suppress_http_errors
 from tests.support.processes.ports import free_ports
 from tests.system.frameworks.project import Project, eventually
 
@@ -79,7 +79,7 @@ def test_worker_runs_the_example(project: Project) -> None:
 
 def test_preloaded_web_server_enqueues(project: Project) -> None:
     def request() -> bool:
-        with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}/"):
+        with suppress_http_errors(), urllib.request.urlopen(f"http://127.0.0.1:{port}/"):
             return True
         return False
 
