@@ -2,7 +2,7 @@
 
 from dkv.recipes import AsyncWorker
 from dkv.recipes._draining import AsyncDrainingRecipe
-from dkv.recipes._work_queue import dead_letters, producer
+from dkv.recipes._work_queue import dead_letters, producer, reason
 from dkv.recipes._work_queue.admin import cancel, locate
 from dkv.recipes._work_queue.keys import JobKeys, QueueKeys
 from dkv.recipes._work_queue.worker import idle
@@ -290,7 +290,7 @@ QUEUE_OPTIONS = (
         "reason_quotes_the_message",
         "A dead letter's reason includes text that may be secret.",
         queue_options.check_dead_letter_has_a_reason,
-        (Edit(dead_letters, "describe_failure", "type(error).__name__", "repr(error)"),),
+        (Edit(reason, "describe_failure", "type(error).__name__", "repr(error)"),),
     ),
     Mutant(
         "reason_outlasts_its_letter",
