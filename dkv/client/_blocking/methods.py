@@ -71,7 +71,6 @@ from dkv.client._results import (
 )
 from dkv.client._txn import Compare, Do
 
-
 _SINGLE_KEY_ADVICE = "For one key, pass single_key=True."
 
 
