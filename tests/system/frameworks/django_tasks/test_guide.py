@@ -108,7 +108,8 @@ def test_tests_never_reach_production(project: Project, source: str) -> None:
         project.environment["DKVCTL_BUNDLE"] = str(project.directory / "shop.dkvkey")
     assert "Ran 4 tests" in project.run("python manage.py test shop")
     assert "Ran 4 tests" in project.run("python manage.py test shop --parallel 2")
-    assert "5 passed" in project.run("pytest -W error shop/test_careless.py test_fixture.py")
+    command = "pytest -W error -p no:asyncio shop/test_careless.py test_fixture.py"
+    assert "5 passed" in project.run(command)
     careless = CARELESS_TESTS.replace("report.enqueue(0)", "")
     (project.directory / "shop/test_careless.py").write_text(careless)
     (project.directory / "runner.py").write_text(OWN_RUNNER)
