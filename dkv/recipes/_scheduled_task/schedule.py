@@ -6,9 +6,6 @@ wrong in the hour that the end of daylight saving repeats.
 
 from abc import ABC, abstractmethod
 from datetime import UTC, datetime, timedelta, tzinfo
-lazy from zoneinfo import ZoneInfo
-
-lazy from cronsim import CronSim, CronSimError
 
 from dkv._unix_time import EPOCH
 from dkv.client import Code, Invalid
@@ -91,6 +88,8 @@ class CronSchedule(TaskSchedule):
 
     def next_after(self, time: datetime) -> datetime:
         """Return the first due time that is later than `time`."""
+        from cronsim import CronSim, CronSimError  # No other recipe needs it.
+
         try:
             # From within the repeated hour, cronsim begins with times that have already passed.
             for local_time in CronSim(self._expression, time.astimezone(self.zone)):
@@ -155,6 +154,8 @@ def _split_fields(expression: str, seconds_first: bool) -> list[str]:
 def _load_zone(name: str) -> tzinfo:
     if name == "UTC":
         return UTC  # This one needs no time zone database.
+    from zoneinfo import ZoneInfo
+
     try:
         return ZoneInfo(name)
     except KeyError, ValueError, OSError:
